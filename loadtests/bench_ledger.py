@@ -124,7 +124,7 @@ def _p99_ms(options: Options, seconds: float) -> float:
 @contextmanager
 def _worker(options: Options) -> Iterator[Quotas]:
     with closing(Provider(**options)) as provider:
-        quotas = provider.require_quotas()
+        quotas = provider.runtime.accounting.require_quotas()
         quotas.storage.choose_for({"asgi": {"spec_version": "2.3"}})
         quotas.ledger.flush()
         run_blocking(_charge(quotas, 0))

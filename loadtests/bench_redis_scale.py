@@ -186,7 +186,7 @@ async def _trial(plan: Plan, scenario: _Scenario, workers: int) -> _Load:
         observer = stack.enter_context(redis.Redis.from_url(server.url, socket_timeout=60))
         observer.ping()
         for provider in providers:
-            provider.start()
+            provider.runtime.lifecycle.start()
         await asyncio.sleep(_JOIN_S * plan.slowdown)
 
         traffic = [asyncio.create_task(_serve(provider, scenario, plan, random)) for provider in providers]

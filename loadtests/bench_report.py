@@ -83,7 +83,7 @@ def measure(plan: Plan) -> Report:
 def fill(options: Options, customers: range, days: list[int] | list[float]) -> None:
     """Add the usage of whole days, as a worker does after an outage."""
     with closing(Provider(**options)) as provider:
-        quotas = provider.require_quotas()
+        quotas = provider.runtime.accounting.require_quotas()
         quotas.storage.choose()
         tariff = quotas.configured.tariff_of(Caller("id:any", "", True, Limits(), tier="default"), ("", 1))
         for at in days:

@@ -67,7 +67,7 @@ class Recording:
             await asyncio.sleep(pause_s)
 
     async def _read(self) -> None:
-        pool = self._queue.provider.gate.scheduler.pools["default"]
+        pool = self._queue.provider.runtime.gate.scheduler.pools["default"]
         while self._now() < _END_S:
             self.readings.append(
                 Reading(self._now(), protection_of(pool).adaptive.window.size, pool.in_flight, pool.waiting)

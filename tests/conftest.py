@@ -14,7 +14,8 @@ import certifi
 import pytest
 from hypothesis import HealthCheck, settings
 
-from ezthrottle_provider.inbound.provider import LIVE_PROVIDERS, ON_NEW_PROVIDER, Provider
+from ezthrottle_provider.inbound import lifecycle
+from ezthrottle_provider.inbound.runtime import ON_NEW_RUNTIME, Runtime
 from testsupport.helpers import unused_port
 from testsupport.redis_servers import (
     OwnServer,
@@ -60,7 +61,7 @@ def _use_own_state_dir(config: pytest.Config) -> None:
 
 def pytest_unconfigure() -> None:
     """Keep the tests' providers from sending their counts at exit: their Redis is gone, and they would warn of that."""
-    LIVE_PROVIDERS.clear()
+    lifecycle._ALIVE.clear()
 
 
 def pytest_collection(session: pytest.Session) -> None:
@@ -123,12 +124,12 @@ def _stops_providers() -> Iterator[None]:
 
     They are not closed, since an app that several tests share builds its provider in the first of them.
     """
-    made: WeakSet[Provider] = WeakSet()
-    ON_NEW_PROVIDER.append(made.add)
+    made: WeakSet[Runtime] = WeakSet()
+    ON_NEW_RUNTIME.append(made.add)
     yield
-    ON_NEW_PROVIDER.remove(made.add)
-    for provider in made:
-        provider._flush()
+    ON_NEW_RUNTIME.remove(made.add)
+    for runtime in made:
+        runtime.lifecycle.flush()
 
 
 @pytest.fixture

@@ -298,12 +298,12 @@ class _Trial:
         queue = ASGIFairQueue(app, clock=lambda: self._loop.time() + skew_s, secret=WORKERS_SECRET, **options)
         provider = queue.provider
         if threads:
-            provider.set_server_threads(threads, counts_threads=True)
-        provider.cpu_s = lambda: nan
-        provider.hosting.count_processes = lambda: workers
-        provider.reporter.hint = provider.windows._warn = lambda *hint: self._outcome.hints.append(hint)
-        provider.long_requests._warn = provider.reporter.hint
-        provider.windows.neighbours = Neighbours(self._memories[server], row=row, workers=workers)
+            provider.runtime.set_server_threads(threads, counts_threads=True)
+        provider.runtime.cpu_s = lambda: nan
+        provider.runtime.hosting.count_processes = lambda: workers
+        provider.runtime.reporter.hint = provider.runtime.windows._warn = lambda *hint: self._outcome.hints.append(hint)
+        provider.runtime.long_requests._warn = provider.runtime.reporter.hint
+        provider.runtime.windows.neighbours = Neighbours(self._memories[server], row=row, workers=workers)
         if self._redis is not None:
             self._redis.join(provider)
         stack.callback(provider.close)

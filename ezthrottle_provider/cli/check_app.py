@@ -48,7 +48,7 @@ def arguments_of(app: Any) -> dict[str, Any]:
     """Return the ``config`` of an app's middleware, and its other keys as ``framework``."""
     options = _options_of(app)
     if isinstance(provider := options.get("provider"), Provider):
-        source = provider.controls.source
+        source = provider.runtime.controls.config.source
         options = {**(source.framework or {}), **source.options, "config": source.config}
     arguments = {*inspect.signature(Provider).parameters, "provider"}
     keys = {name: value for name, value in options.items() if name not in arguments}

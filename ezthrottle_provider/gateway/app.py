@@ -68,13 +68,13 @@ class Gateway:
         options: dict[str, Any] = {"max_concurrent": self.slots} if slots else {}
         self.provider = provider = Provider(config, defaults=self._defaults, is_proxy=True, **options)
         self._queue = ASGIFairQueue(proxy, provider=provider)
-        meter = TokenMeter(proxy, provider, is_ollama=lambda: any(one.models for one in proxy.upstreams))
+        meter = TokenMeter(proxy, provider.runtime, is_ollama=lambda: any(one.models for one in proxy.upstreams))
         self._metered_queue = ASGIFairQueue(ListSplitter(meter), provider=provider)
         self._page = provider.page()
         self.access = self._page.access
         self._metrics = MetricsApp(provider)
 
-        provider.set_server_pools(self._slots.pools)
+        provider.runtime.set_server_pools(self._slots.pools)
         for upstream in proxy.upstreams:
             upstream.health.on_change = partial(self._on_health_change, upstream)
 
@@ -115,14 +115,14 @@ class Gateway:
         before = upstream.slots, upstream.models, upstream.health.is_up
         await upstream.check(self._upstream_key)
         if before != (upstream.slots, upstream.models, upstream.health.is_up):
-            self.provider.set_server_pools(self._slots.pools)
+            self.provider.runtime.set_server_pools(self._slots.pools)
 
     def _on_health_change(self, upstream: Upstream) -> None:
         if upstream.health.is_well:
             _log.info("the upstream %s gets requests again", upstream.url)
         else:
             _log.warning("the upstream %s fails or is loading; it gets no requests while another is well", upstream.url)
-        self.provider.set_server_pools(self._slots.pools)
+        self.provider.runtime.set_server_pools(self._slots.pools)
 
     def _decide_kind(self) -> None:
         """Decide once what the upstreams are. One that is away is taken to be like the others."""
@@ -138,7 +138,7 @@ class Gateway:
             )
 
         # The defaults depend on the kind.
-        self.provider.controls.reload(keep_limits=True)
+        self.provider.runtime.controls.config.reload(keep_limits=True)
 
     def _defaults(self, config: InboundConfig) -> dict[str, Any]:
         slots = config.max_concurrent or self.slots
@@ -188,7 +188,7 @@ class Gateway:
         if self._kind is None:
             await self._wait_for_probe()
         if paths.is_ambiguous(scope):
-            scope["path"] = paths.choose_reading(scope, self._kind, self.provider)
+            scope["path"] = paths.choose_reading(scope, self._kind, self.provider.runtime)
         if self._kind is Kind.MODEL:
             return self._model_app(scope, is_authenticated=is_trusted or bool(self._keys))
         if self._kind is Kind.UNKNOWN:
@@ -246,7 +246,7 @@ class Gateway:
                 await call.read()
             except GatewayError as error:
                 return await error.respond(scope, send)
-            scope[POLICY] = self._slots.policy_of(self.provider, scope, call)
+            scope[POLICY] = self._slots.policy_of(self.provider.runtime, scope, call)
             await self._metered_queue(scope, call.receive, send)
 
     def _identify(self, scope: Scope, headers: HeaderList) -> HeaderList:

@@ -11,8 +11,8 @@ from collections.abc import Sequence
 from typing import Final
 from urllib.parse import unquote
 
-from ezthrottle_provider.inbound.provider import Provider
 from ezthrottle_provider.inbound.routes import PolicyTable, RoutePolicy
+from ezthrottle_provider.inbound.runtime import Runtime
 from ezthrottle_provider.inbound.scope import Scope
 
 from .detection import Kind
@@ -30,17 +30,17 @@ def is_ambiguous(scope: Scope) -> bool:
     return bool(_AMBIGUOUS.search(scope["path"])) or b"%2f" in scope["raw_path"].lower()
 
 
-def choose_reading(scope: Scope, kind: Kind | None, provider: Provider) -> str:
+def choose_reading(scope: Scope, kind: Kind | None, runtime: Runtime) -> str:
     """Return the path by which to queue a request. Raises ``GatewayError`` if it could get around a rule."""
     readings = readings_of(scope["raw_path"])
-    open_paths = provider.config.open_paths
+    open_paths = runtime.current.config.open_paths
     if kind is Kind.MODEL:
         queued = [path for path in readings if models.needs_slot({**scope, "path": path}, open_paths)]
         readings = queued or readings
     elif kind is Kind.UNKNOWN:
         for path in readings:
             models.reject_admin_path(path, open_paths)
-    return _strictest(readings, scope.get("method", "GET"), provider.policies)
+    return _strictest(readings, scope.get("method", "GET"), runtime.current.policies)
 
 
 def readings_of(raw_path: bytes) -> list[str]:

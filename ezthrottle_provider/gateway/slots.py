@@ -14,8 +14,8 @@ from typing import Final
 
 from ezthrottle_provider.config import InboundConfig
 from ezthrottle_provider.config.inbound import COMMON_POOL
-from ezthrottle_provider.inbound.provider import Provider
 from ezthrottle_provider.inbound.routes import RoutePolicy
+from ezthrottle_provider.inbound.runtime import Runtime
 from ezthrottle_provider.inbound.scope import Scope
 from ezthrottle_provider.scheduling.upstream_slots import Server, Servers
 
@@ -91,14 +91,14 @@ class UpstreamSlots:
         for server in servers.members:
             server.slots = sum(self._slots_of(one) or 1 for one in usable if one.name == server.name)
 
-    def policy_of(self, provider: Provider, scope: Scope, call: ModelCall) -> RoutePolicy:
+    def policy_of(self, runtime: Runtime, scope: Scope, call: ModelCall) -> RoutePolicy:
         """Return the policy of a request's path, with its pool and its slots. Sets ``call.prompts_per_part``."""
-        policy = provider.policies.for_scope(scope)
+        policy = runtime.current.policies.for_scope(scope)
         if policy.pool != COMMON_POOL or policy.exempt or policy.spares_anonymous:
             return policy
         # Ollama ignores ``n``, and refuses a list of prompts.
         if self._is_ollama:
-            return _in_pool(policy, self._pool_of(provider, call.model))
+            return _in_pool(policy, self._pool_of(runtime, call.model))
         if call.slots == 1 or not self._pools:
             return policy
 
@@ -107,16 +107,16 @@ class UpstreamSlots:
         all_but_one = max(1, servers.slots() - 1)
         if scope["path"].endswith(_BRIEF_PATHS):
             slots = min(slots, all_but_one)
-        elif slots > all_but_one and self._must_leave_a_slot(provider, scope, policy) and can_split(scope, call):
+        elif slots > all_but_one and self._must_leave_a_slot(runtime, scope, policy) and can_split(scope, call):
             # The choices of one prompt stay together: with a seed, separate requests would give the same ones.
             call.prompts_per_part = max(1, all_but_one // call.choices)
             slots = min(slots, call.prompts_per_part * call.choices)
 
         # A cost that is reported, such as tokens, already covers all prompts.
-        factor = slots if provider.config.cost in ("seconds", "requests") else 1
+        factor = slots if runtime.current.config.cost in ("seconds", "requests") else 1
         return replace(policy, slots=slots, cost_multiplier=policy.cost_multiplier * factor)
 
-    def _pool_of(self, provider: Provider, requested: str) -> str:
+    def _pool_of(self, runtime: Runtime, requested: str) -> str:
         model = model_name(requested)
         if model not in self._installed:
             return COMMON_POOL
@@ -126,20 +126,20 @@ class UpstreamSlots:
             if len(self._model_pools) >= MAX_MODELS:
                 return COMMON_POOL
             self._model_pools.add(pool)
-            provider.set_server_pools(self.pools)
+            runtime.set_server_pools(self.pools)
         return pool
 
-    def _must_leave_a_slot(self, provider: Provider, scope: Scope, policy: RoutePolicy) -> bool:
+    def _must_leave_a_slot(self, runtime: Runtime, scope: Scope, policy: RoutePolicy) -> bool:
         # Another upstream has the slot for others.
         if len(self._upstreams) > 1:
             return False
 
         # An idle gateway may not have seen ``ezthrottle off`` yet.
-        provider.controls.poll(provider.gate.clock())
-        caller = provider.identify(scope)
-        if caller is None or not provider.enforce:
+        runtime.controls.files.poll(runtime.gate.clock())
+        caller = runtime.identity.identify(scope)
+        if caller is None or not runtime.current.enforce:
             return False
-        if not provider.is_enforced(caller, policy):
+        if not runtime.current.is_enforced(caller, policy):
             return False
         limit = caller.limits.max_concurrent
         return limit is not None and limit < self.total()

@@ -12,6 +12,7 @@ from ezthrottle_provider.logs import LoggingHook, RejectionLog
 from ezthrottle_provider.scheduling import Caller, Ticket
 
 from .routes import RoutePolicy, RouteQuota
+from .scope import Scope
 from .wait_record import WaitRecord
 
 if TYPE_CHECKING:
@@ -47,6 +48,7 @@ class Reporter:
         self._on_rejection = on_rejection
         self.shedding_advice = ""  # logged when the first request is shed
         self.muted_hints: frozenset[str] = frozenset()  # their ids
+        self.on_wait: Callable[[Scope, EndedWaits], None] | None = None  # a tracer's; called in the request's context
         self._hooks = hooks
         self._clock = clock
         self._log = LoggingHook(name_of=name_of)
@@ -77,6 +79,9 @@ class Reporter:
 
     def report_resolver_failure(self, error: str) -> None:
         self.report(events.ResolverFailed(at=self._clock(), error=error))
+
+    def report_reload(self, text: str, *, ok: bool) -> None:
+        self.report(events.ConfigReloaded(at=self._clock(), ok=ok, text=text))
 
     def report_nearly_used(self, account: str, quota: QuotaLeft, percent: int) -> None:
         event = events.QuotaNearlyUsed(

@@ -14,14 +14,14 @@ from pathlib import Path
 from typing import Any, Final
 from weakref import WeakSet
 
-from ezthrottle_provider.inbound.provider import LIVE_PROVIDERS, ON_NEW_PROVIDER, Provider
+from ezthrottle_provider.inbound.runtime import LIVE_RUNTIMES, ON_NEW_RUNTIME, Runtime
 from ezthrottle_provider.internal.lifetimes import Collector
 from ezthrottle_provider.internal.private_files import STAND_IN_FOLDERS
 from ezthrottle_provider.sharing.connection.errors import RedisUnavailableError
 
 # Each block resets all providers, so those of earlier tests must not pile up.
 _COLLECTOR: Final = Collector()
-_OF_BLOCKS: Final[WeakSet[Provider]] = WeakSet()  # those that were created in a block
+_OF_BLOCKS: Final[WeakSet[Runtime]] = WeakSet()  # those that were created in a block
 
 _log = logging.getLogger("ezthrottle_provider")
 
@@ -36,47 +36,47 @@ def isolated_providers() -> Iterator[None]:
     In the block, a temporary folder stands in for ``state_dir``. No counts are taken from ``usage_db``, and one that a
     running app uses is not written to.
     """
-    _COLLECTOR.collect_if_many(LIVE_PROVIDERS)
-    providers = WeakSet(LIVE_PROVIDERS)
+    _COLLECTOR.collect_if_many(LIVE_RUNTIMES)
+    runtimes = WeakSet(LIVE_RUNTIMES)
     # A provider that the block drops must live until its state in Redis and in files is reset. But one of an earlier
     # block is most likely garbage, which would never be collected if each block kept it.
-    kept = [provider for provider in providers if provider not in _OF_BLOCKS]
+    kept = [runtime for runtime in runtimes if runtime not in _OF_BLOCKS]
 
-    def adopt(provider: Provider) -> None:
-        providers.add(provider)
-        kept.append(provider)
-        _OF_BLOCKS.add(provider)
-        _leave_usage_db(provider)
+    def adopt(runtime: Runtime) -> None:
+        runtimes.add(runtime)
+        kept.append(runtime)
+        _OF_BLOCKS.add(runtime)
+        _leave_usage_db(runtime)
 
-    with _other_state_dir(providers):
-        _prepare(providers)
-        _reset(list(providers), resting=())
+    with _other_state_dir(runtimes):
+        _prepare(runtimes)
+        _reset(list(runtimes), resting=())
 
-        ON_NEW_PROVIDER.append(adopt)
+        ON_NEW_RUNTIME.append(adopt)
         try:
             yield
         finally:
-            ON_NEW_PROVIDER.remove(adopt)
-            _reset(list(providers), resting=_OF_BLOCKS)
+            ON_NEW_RUNTIME.remove(adopt)
+            _reset(list(runtimes), resting=_OF_BLOCKS)
 
 
-def _prepare(providers: Iterable[Provider]) -> None:
-    for provider in providers:
-        provider.controls.forget_files()
-        provider.controls.save_config()
-        _leave_usage_db(provider)
+def _prepare(runtimes: Iterable[Runtime]) -> None:
+    for runtime in runtimes:
+        runtime.controls.forget_files()
+        runtime.controls.config.save()
+        _leave_usage_db(runtime)
 
 
 @contextmanager
-def _other_state_dir(providers: Iterable[Provider]) -> Iterator[None]:
+def _other_state_dir(runtimes: Iterable[Runtime]) -> Iterator[None]:
     STAND_IN_FOLDERS.append(_stand_in_folder(os.getpid()))
     try:
         yield
     finally:
-        for provider in providers:
-            provider.controls.forget_files()
+        for runtime in runtimes:
+            runtime.controls.forget_files()
             # The last metrics of the block would else be added to those of a running app.
-            for callback in provider.on_close:
+            for callback in runtime.lifecycle.on_close:
                 callback()
         STAND_IN_FOLDERS.pop()
 
@@ -94,9 +94,9 @@ def _stand_in_folder(process: int) -> Path:
     return Path(folder)
 
 
-def _leave_usage_db(provider: Provider) -> None:
-    if provider.config.usage_db and provider.sync_thread is None:
-        provider.reset_quotas()
+def _leave_usage_db(runtime: Runtime) -> None:
+    if runtime.current.config.usage_db and runtime.redis.thread is None:
+        runtime.accounting.reset_quotas()
 
 
 @cache
@@ -113,24 +113,26 @@ def create_fixture() -> Any:
     return reset_ezthrottle
 
 
-def _reset(providers: list[Provider], *, resting: Container[Provider]) -> None:
+def _reset(runtimes: list[Runtime], *, resting: Container[Runtime]) -> None:
     """The sync threads of the ``resting`` providers start again only with their next request, if there is one."""
     # A thread sends what it has left when it stops. If it ran on, it could write counts back after the reset.
-    threads = {one: one.sync_thread for one in providers if one.sync_thread is not None and one.sync_thread.is_started}
+    threads = {
+        one: one.redis.thread for one in runtimes if one.redis.thread is not None and one.redis.thread.is_started
+    }
     for thread in threads.values():
         thread.stop()
 
-    for provider in providers:
-        provider.controls.reset()
-        provider.forget_callers()
-        provider.gate.call_locked(provider.gate.scheduler.parking.reset_rates)
+    for runtime in runtimes:
+        runtime.controls.reset()
+        runtime.forget_callers()
+        runtime.gate.call_locked(runtime.gate.scheduler.parking.reset_rates)
 
         try:
-            provider.reset_quotas()
+            runtime.accounting.reset_quotas()
         except (ConnectionError, RedisUnavailableError) as error:
             # The provider may be left over from a test whose Redis has ended.
             _log.warning("%s: its counts are not reset", error)
 
-    for provider, thread in threads.items():
-        if provider not in resting:
+    for runtime, thread in threads.items():
+        if runtime not in resting:
             thread.ensure_awake()

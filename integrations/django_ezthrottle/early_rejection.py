@@ -10,7 +10,7 @@ from django.http.response import HttpResponseBase
 from ezthrottle_provider.inbound.middleware.early_rejection import EarlyRejection
 from ezthrottle_provider.inbound.scope import REFUSAL
 
-from .conf import provider
+from .conf import get_runtime
 
 __all__ = ["repeat_or_get_response"]
 
@@ -19,15 +19,15 @@ def repeat_or_get_response(
     request: HttpRequest, get_response: Callable[[HttpRequest], HttpResponseBase]
 ) -> HttpResponseBase:
     """Return the rejection that the app has lately rendered for such a request, or else pass the request on."""
-    current = provider()
-    if not current.server_queue.shedder.is_watching and REFUSAL not in request.META:
+    runtime = get_runtime()
+    if not runtime.server_queue.shedder.is_watching and REFUSAL not in request.META:
         return get_response(request)
 
     try:
-        early = EarlyRejection(current, request.META)
+        early = EarlyRejection(runtime, request.META)
         repeated = early.repeat()
     except Exception as error:  # a bug in the limiter must never take the API down
-        current.reporter.report_failure("enter", error)
+        runtime.reporter.report_failure("enter", error)
         return get_response(request)
     if repeated is not None:
         return HttpResponse(repeated.body, status=repeated.status, headers=dict(repeated.headers))

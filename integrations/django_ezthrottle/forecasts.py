@@ -13,9 +13,9 @@ from typing import Final
 
 from django.http import HttpRequest
 
-from ezthrottle_provider import Provider
 from ezthrottle_provider.inbound.identity.key_owners import put_bounded
 from ezthrottle_provider.inbound.routes import RoutePolicy
+from ezthrottle_provider.inbound.runtime import Runtime
 from ezthrottle_provider.inbound.scope import Scope
 from ezthrottle_provider.scheduling import Caller
 
@@ -70,10 +70,10 @@ class Forecasts:
         self._lock = threading.Lock()
         self._by_kind: OrderedDict[int, Forecast] = OrderedDict()
 
-    def find(self, provider: Provider, request: HttpRequest, scope: Scope) -> Forecast:
+    def find(self, runtime: Runtime, request: HttpRequest, scope: Scope) -> Forecast:
         """Return the forecast for a request that no middleware has seen yet."""
-        kind = _kind_of(provider, request, scope)
-        now = provider.gate.clock()
+        kind = _kind_of(runtime, request, scope)
+        now = runtime.gate.clock()
         with self._lock:
             forecast = self._by_kind.get(kind)
             if forecast is None or now - forecast.used_at > _MAX_IDLE_S:
@@ -83,11 +83,11 @@ class Forecasts:
         return forecast
 
 
-def _kind_of(provider: Provider, request: HttpRequest, scope: Scope) -> int:
+def _kind_of(runtime: Runtime, request: HttpRequest, scope: Scope) -> int:
     """Return a hash of the client, the site, the method, and the path without its ids. Runs none of the app's code."""
     meta = request.META
-    credential = provider.directory.keys.any_credential_of(scope["headers"], scope)
+    credential = runtime.identity.directory.keys.any_credential_of(scope["headers"], scope)
     client = credential or (meta.get("REMOTE_ADDR"), meta.get("HTTP_X_FORWARDED_FOR"))
     site = (request.scheme, meta.get("HTTP_HOST"), meta.get("HTTP_X_FORWARDED_HOST"))
     # The callers of a directory that has been replaced are void.
-    return hash((provider.directory, client, site, provider.policies.for_scope(scope)))
+    return hash((runtime.identity.directory, client, site, runtime.current.policies.for_scope(scope)))

@@ -10,7 +10,7 @@ from django.http import HttpRequest, HttpResponse
 
 from ezthrottle_provider.inbound.refusals import Refusal
 
-from .conf import provider, refusal_view
+from .conf import get_runtime, refusal_view
 from .internals import skip_logging
 
 __all__ = ["refusal_response", "rendered_refusal_response"]
@@ -40,7 +40,7 @@ def refusal_response(request: HttpRequest, refusal: Refusal) -> HttpResponse:
             _choose_rest_renderer(request, custom)
             _fall_back_if_rendering_fails(custom, default)
     except Exception as error:  # raised by the user's view; fall back to the default response
-        provider().reporter.report_failure("refusal", error)
+        get_runtime().reporter.report_failure("refusal", error)
         return default
     return custom
 
@@ -77,7 +77,7 @@ def _fall_back_if_rendering_fails(response: Any, default: HttpResponse) -> None:
         try:
             return render()
         except Exception as error:  # raised by the user's template; fall back to the default response
-            provider().reporter.report_failure("refusal", error)
+            get_runtime().reporter.report_failure("refusal", error)
             return default
 
     response.render = render_or_fall_back

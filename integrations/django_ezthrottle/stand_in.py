@@ -11,7 +11,7 @@ from django.http import HttpRequest
 from ezthrottle_provider.inbound.middleware.admission import RUNNING_REQUEST, Admission
 from ezthrottle_provider.inbound.scope import scope_of
 
-from .conf import provider
+from .conf import get_runtime
 
 __all__ = ["has_pool", "standing_in"]
 
@@ -28,7 +28,7 @@ def standing_in(request: HttpRequest) -> Iterator[None]:
     stand_in = None
     if outer is None or not outer.is_running:
         scope = getattr(request, "scope", None) or scope_of(request.META)
-        stand_in = Admission(provider(), scope)
+        stand_in = Admission(get_runtime(), scope)
         RUNNING_REQUEST.set(stand_in)
     try:
         yield

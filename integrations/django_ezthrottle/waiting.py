@@ -22,7 +22,6 @@ from typing import Final, Self
 
 from django.http import HttpRequest
 
-from ezthrottle_provider import Provider
 from ezthrottle_provider.inbound.middleware import limit_checks
 from ezthrottle_provider.inbound.middleware.admission import RUNNING_REQUEST
 from ezthrottle_provider.inbound.middleware.asgi import acquire
@@ -30,12 +29,13 @@ from ezthrottle_provider.inbound.middleware.blocking_admission import BlockingAd
 from ezthrottle_provider.inbound.middleware.wait_reports import note_waits
 from ezthrottle_provider.inbound.refusals import Refusal
 from ezthrottle_provider.inbound.routes import RoutePolicy
+from ezthrottle_provider.inbound.runtime import Runtime
 from ezthrottle_provider.inbound.scope import ASGI_TICKET, HANDOVER, WSGI_TICKET, EnvironValue, Scope, scope_of
 from ezthrottle_provider.inbound.wait_record import QUEUE
 from ezthrottle_provider.instrumentation import WaitCause
 from ezthrottle_provider.scheduling import Caller, State, Ticket
 
-from .conf import provider
+from .conf import get_runtime
 from .connections import holds_connection
 from .forecasts import Forecast, Forecasts
 from .internals import is_cache_miss
@@ -65,38 +65,38 @@ class Lobby:
 
     def receive(self, request: HttpRequest) -> Arrival | None:
         """Return the arrival of a request that no middleware has seen yet; None if it is left to ``process_view``."""
-        current = provider()
+        runtime = get_runtime()
         try:
             # The app must not find the early ticket in its scope, or ``set_customer`` could raise in its middleware.
             asgi_scope = getattr(request, "scope", None)
             scope = scope_of(request.META) if asgi_scope is None else dict(asgi_scope)
-            if not _may_wait_early(current, request, scope):
+            if not _may_wait_early(runtime, request, scope):
                 return None
-            return Arrival(self, current, request, scope, self.forecasts.find(current, request, scope))
+            return Arrival(self, runtime, request, scope, self.forecasts.find(runtime, request, scope))
         except Exception as error:  # a bug in the limiter must never take the API down
-            current.reporter.report_failure("enter", error)
+            runtime.reporter.report_failure("enter", error)
             return None
 
 
-def _may_wait_early(current: Provider, request: HttpRequest, scope: Scope) -> bool:
-    if not current.config.fair_pools or not current.enforce or current.is_off:
+def _may_wait_early(runtime: Runtime, request: HttpRequest, scope: Scope) -> bool:
+    if not runtime.current.config.fair_pools or not runtime.current.enforce or runtime.current.is_off:
         return False
     # A dispatcher or an outer queue has had the request wait already. A sync worker has only one connection.
     meta = request.META
-    if HANDOVER in meta or WSGI_TICKET in meta or ASGI_TICKET in scope or current.hosting.is_sync_worker:
+    if HANDOVER in meta or WSGI_TICKET in meta or ASGI_TICKET in scope or runtime.hosting.is_sync_worker:
         return False
     outer = RUNNING_REQUEST.get()
-    if (outer is not None and outer.is_running) or current.is_nested_call(scope):
+    if (outer is not None and outer.is_running) or runtime.identity.is_nested_call(scope):
         return False
-    return not current.policies.for_scope(scope).may_bypass
+    return not runtime.current.policies.for_scope(scope).may_bypass
 
 
 class Arrival:
     """One request, from Django's handler to its view. Its ``with`` block frees all that the view has not taken over."""
 
-    def __init__(self, lobby: Lobby, current: Provider, request: HttpRequest, scope: Scope, forecast: Forecast) -> None:
+    def __init__(self, lobby: Lobby, runtime: Runtime, request: HttpRequest, scope: Scope, forecast: Forecast) -> None:
         self._lobby = lobby
-        self._provider = current
+        self._runtime = runtime
         self._meta = request.META
         self._scope = scope
         self._is_asgi = hasattr(request, "scope")
@@ -106,7 +106,7 @@ class Arrival:
         self._expected: tuple[Caller, RoutePolicy] | None = None  # what it has queued as
         self._refusal: Refusal | None = None  # set if it was shed
         self._is_rejected = False  # or is about to be, for a pause or a quota
-        self._arrived_at = current.gate.clock()
+        self._arrived_at = runtime.gate.clock()
         self._queued_s: dict[WaitCause, float] = {}  # its early wait for a slot
         self._started_at = 0.0  # when it went on to the middleware
         self._has_reached_view = False
@@ -129,7 +129,7 @@ class Arrival:
             self._after_queue(early, early.acquire(self._meta))
         if self._is_rejected:
             self._lobby.rejections.enter(self)
-        self._started_at = self._provider.gate.clock()
+        self._started_at = self._runtime.gate.clock()
 
     async def wait_async(self) -> None:
         """Like ``wait``, in an event loop."""
@@ -139,11 +139,11 @@ class Arrival:
             self._after_queue(early, await acquire(early))
         if self._is_rejected:
             await self._lobby.rejections.enter_async(self)
-        self._started_at = self._provider.gate.clock()
+        self._started_at = self._runtime.gate.clock()
 
     def _create_admission(self) -> EarlyAdmission | None:
         """Return the admission with which the request queues now; None if it does not."""
-        current = self._provider
+        runtime = self._runtime
         forecast = self._forecast
         expected = None if forecast.proofs_needed else forecast.expected
         is_scout = expected is None and forecast.is_new
@@ -155,28 +155,28 @@ class Arrival:
         try:
             caller, policy = expected
             # The app may have named the customer of an address since.
-            caller = current.directory.reclassify(caller, policy.route)
-            if not current.is_enforced(caller, policy):
+            caller = runtime.identity.directory.reclassify(caller, policy.route)
+            if not runtime.current.is_enforced(caller, policy):
                 return None
-            self._is_rejected = _is_blocked(current, caller, policy)
+            self._is_rejected = _is_blocked(runtime, caller, policy)
         except Exception as error:  # a bug in the limiter must never take the API down
-            current.reporter.report_failure("enter", error)
+            runtime.reporter.report_failure("enter", error)
             return None
 
         if not self._is_rejected:
             self._expected = (caller, policy)
-            self._early = EarlyAdmission(current, self._scope, _demoted(policy, caller.priority), caller)
+            self._early = EarlyAdmission(runtime, self._scope, _demoted(policy, caller.priority), caller)
         return self._early
 
     def _after_queue(self, early: EarlyAdmission, refusal: Refusal | None) -> None:
         self._refusal = refusal
         ticket = early.ticket
         if ticket is not None and ticket.wait is not None:
-            self._queued_s = ticket.wait.seconds_by_cause(self._provider.gate.clock())
+            self._queued_s = ticket.wait.seconds_by_cause(self._runtime.gate.clock())
         if ticket is None:
             self._is_rejected = refusal is not None
         elif ticket.state is State.GRANTED:
-            self._lobby.stalls.add(self, self._provider.gate, ticket)
+            self._lobby.stalls.add(self, self._runtime.gate, ticket)
         else:
             self._is_rejected = True
 
@@ -201,7 +201,7 @@ class Arrival:
         if not self._matches(forecast.expected, caller, policy):
             forecast.record_miss()
         forecast.record_view(caller, policy, has_connection=holds_connection(is_asgi=self._is_asgi))
-        if self._provider.gate.clock() - self._started_at >= STALL_S:
+        if self._runtime.gate.clock() - self._started_at >= STALL_S:
             forecast.record_stall()
         forecast.scouts.leave(self)
 
@@ -227,7 +227,7 @@ class Arrival:
 
         # Any request may queue under its address, until the app has named its customer.
         is_newly_named = expected_caller.account.startswith("ip:") and not caller.account.startswith("ip:")
-        return caller.account == expected_caller.account or (is_newly_named and self._provider.learns_customers)
+        return caller.account == expected_caller.account or (is_newly_named and self._runtime.identity.learns_customers)
 
     def hand_over(self) -> Ticket | Refusal | None:
         """Give up the result of the early wait. None means that the request has yet to queue."""
@@ -237,7 +237,7 @@ class Arrival:
             self._leave()
         elif isinstance(result, Ticket):
             self._lobby.stalls.remove(self)
-            self._provider.gate.attach(result)
+            self._runtime.gate.attach(result)
         return result
 
     # -- afterwards ----------------------------------------------------------------------------------------------
@@ -263,11 +263,11 @@ def _demoted(policy: RoutePolicy, callers_priority: int) -> RoutePolicy:
     return replace(policy, priority=priority - 1)
 
 
-def _is_blocked(current: Provider, caller: Caller, policy: RoutePolicy) -> bool:
+def _is_blocked(runtime: Runtime, caller: Caller, policy: RoutePolicy) -> bool:
     """Return whether a pause or a quota is likely to reject a request, which then should not queue first."""
-    if limit_checks.is_paused(current, caller):
+    if limit_checks.is_paused(runtime, caller):
         return True
-    if not current.counts_all_requests and not policy.quota:
+    if not runtime.accounting.counts_all_requests and not policy.quota:
         return False
-    quotas = current.quotas or current.require_quotas()
+    quotas = runtime.accounting.quotas or runtime.accounting.require_quotas()
     return quotas.check(caller, policy.quota, policy) is not None

@@ -366,7 +366,7 @@ class FairWorker(SyncWorker):
                 self._clients.discard(client)
 
         link.current.handover = None
-        if self.nr == _REQUESTS_TO_WARN and link.provider is None:
+        if self.nr == _REQUESTS_TO_WARN and link.runtime is None:
             self.log.warning(_NO_MIDDLEWARE)
         return handover
 

@@ -16,9 +16,10 @@ from __future__ import annotations
 from ezthrottle_provider import ASGIFairQueue as FairQueueMiddleware
 from ezthrottle_provider.inbound.middleware.openapi import document_before_startup
 
+from .options import config_of
 from .policies import policy
 from .refusals import refusal_of
 
 __all__ = ["FairQueueMiddleware", "policy", "refusal_of"]
 
-document_before_startup(FairQueueMiddleware)
+document_before_startup(FairQueueMiddleware, config_of)

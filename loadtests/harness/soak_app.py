@@ -55,7 +55,7 @@ class _Api:
 
     async def query(self, request: Request) -> PlainTextResponse:
         set_customer(request, request.headers["x-api-key"].removeprefix("key-of-"))
-        self._longest_queue = max(self._longest_queue, self._provider.gate.scheduler.backlog.count)
+        self._longest_queue = max(self._longest_queue, self._provider.runtime.gate.scheduler.backlog.count)
         if self._is_leaking:
             self._leak()
 
@@ -65,7 +65,7 @@ class _Api:
 
     async def state(self, request: Request) -> JSONResponse:
         process = psutil.Process()
-        sync_thread = self._provider.sync_thread
+        sync_thread = self._provider.runtime.redis.thread
         assert sync_thread is not None
         state = {
             "resident MB": process.memory_info().rss / 1e6,
@@ -100,7 +100,7 @@ def _make(order: dict[str, Any]) -> ASGIFairQueue:
     )
     # This table has a bound but no expiry, and would take an hour of the soak's traffic to reach its final size.
     for number in range(2 * MAX_CUSTOMERS):
-        provider.directory.remember(Customer(f"previous-{number:08}"))
+        provider.runtime.identity.directory.remember(Customer(f"previous-{number:08}"))
 
     api = _Api(provider)
     routes = [Route(path, api.query) for path in _SERVICE_S]

@@ -39,7 +39,7 @@ class WorkerCopies:
 
     def __init__(self, provider: Provider, *, slowdown: float) -> None:
         """Call in the event loop, before the provider starts. The scripts' clock runs ``slowdown`` times slower."""
-        thread = provider.sync_thread
+        thread = provider.runtime.redis.thread
         assert thread is not None
         thread.connect = lambda: _CopiedClient(provider.config.redis_url, thread, self)
         self.thread = thread

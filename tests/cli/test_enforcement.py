@@ -45,10 +45,10 @@ def _own_folders(state_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatc
 @pytest.fixture
 def app_with_files(enforce: Any) -> Iterator[App]:
     provider = Provider(secret=SECRET, enforce=enforce)
-    provider.hosting.server = HostServer("a server", None)
-    provider.controls.poll(provider.gate.clock() + 1.0)
+    provider.runtime.hosting.server = HostServer("a server", None)
+    provider.runtime.controls.files.poll(provider.runtime.gate.clock() + 1.0)
     yield App(provider, ())
-    provider.hosting.server = None
+    provider.runtime.hosting.server = None
     provider.close()
 
 

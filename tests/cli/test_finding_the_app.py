@@ -37,14 +37,14 @@ def test_commands_use_the_setting_of_a_django_project(tmp_path, store_server):
     setting = {"redis_url": store_server.url, "namespace": store_server.fresh_namespace(), "usage_db": "usage.db"}
     django_project(tmp_path, f"EZTHROTTLE = {setting}")
     with closing(Provider(secret=SECRET, **setting)) as app:
-        app.start_blocking()
+        app.runtime.lifecycle.start_blocking()
         app.pause("acme")
         for arguments in (["off"], ["status"], ["usage"], ["forget", "acme"]):
             done = run(*arguments)
             # The usage report warns that this Redis does not persist.
             told = done.stderr.partition("warning: Redis does not persist")[0]
             assert (0, "using the setting EZTHROTTLE of shop\n") == (done.returncode, told), arguments
-        until(lambda: app.is_off and not app.paused)
+        until(lambda: app.runtime.current.is_off and not app.runtime.current.paused)
 
 
 @pytest.mark.slow
@@ -86,14 +86,20 @@ def test_forget_deletes_the_limits_of_an_operator(store_server):
     shared = {"redis_url": store_server.url, "namespace": store_server.fresh_namespace()}
     options = {"secret": SECRET, "resolve": Customer, **shared}
     with closing(Provider(**options)) as one, closing(Provider(**options)) as other:
-        one.start_blocking()
-        other.start_blocking()
+        one.runtime.lifecycle.start_blocking()
+        other.runtime.lifecycle.start_blocking()
         one.limit("cleo", weight=9)
         one.limit("ben", weight=2)
-        until(lambda: len(other.limit_overrides) == 2)
+        until(lambda: len(other.runtime.controls.overrides.descriptions) == 2)
         command = ["forget", "cleo", "--redis-url", shared["redis_url"], "--namespace", shared["namespace"]]
         assert 0 == CliRunner().invoke(main, command).exit_code
-        until(lambda: {"ben"} == set(one.limit_overrides) == set(other.limit_overrides))
+        until(
+            lambda: (
+                {"ben"}
+                == set(one.runtime.controls.overrides.descriptions)
+                == set(other.runtime.controls.overrides.descriptions)
+            )
+        )
 
 
 def test_a_strict_check_accepts_limits_for_each_member_of_a_shared_queue(tmp_path):

@@ -40,7 +40,7 @@ def exposed() -> dict[str, set[str]]:
     simulation.provider.hooks.add(hook)
     simulation.client("anna", pause_s=0.0, connections=30)
     simulation.run(2.0)
-    simulation.provider.reporter.report(LimiterFailed(at=0.0, where="enter", error="KeyError"))
+    simulation.provider.runtime.reporter.report(LimiterFailed(at=0.0, where="enter", error="KeyError"))
     destination = DestinationStatus(
         destination="https://api.example.com", waiting=1, in_flight=1, rps=1.0, calls={"2xx": 1}, routes={}
     )

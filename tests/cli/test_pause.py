@@ -47,19 +47,19 @@ def _own_folders(state_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatc
 
 def start_request(provider: Provider, key: str) -> None:
     scope = {"type": "http", "headers": [(b"x-api-key", key.encode())], "client": ("10.1.1.1", 1)}
-    caller = asyncio.run(provider.resolve(scope))
-    provider.gate.acquire(provider.gate.clock(), caller, provider.policies["GET", "/"])
+    caller = asyncio.run(provider.runtime.identity.resolve(scope))
+    provider.runtime.gate.acquire(provider.runtime.gate.clock(), caller, provider.runtime.current.policies["GET", "/"])
 
 
 @pytest.fixture
 def app_with_files() -> Iterator[App]:
     provider = Provider(resolve=CUSTOMERS.get, secret=SECRET, max_concurrent=4)
-    provider.hosting.server = HostServer("a server", None)
-    provider.controls.poll(provider.gate.clock() + 1.0)
+    provider.runtime.hosting.server = HostServer("a server", None)
+    provider.runtime.controls.files.poll(provider.runtime.gate.clock() + 1.0)
     for key in CUSTOMERS:
         start_request(provider, key)
     yield App(provider, ())
-    provider.hosting.server = None
+    provider.runtime.hosting.server = None
     provider.close()
 
 
@@ -79,7 +79,7 @@ def app(request: pytest.FixtureRequest) -> App:
 
 
 def timeline(provider: Provider) -> str:
-    return "\n".join(entry.text for entry in provider.monitor.timeline())
+    return "\n".join(entry.text for entry in provider.runtime.monitor.timeline())
 
 
 def test_a_pause_and_a_resume_of_a_name_give_the_command_for_its_id(app: App) -> None:
@@ -87,7 +87,7 @@ def test_a_pause_and_a_resume_of_a_name_give_the_command_for_its_id(app: App) ->
     assert "'Acme' is the name of id:org-1, and no id, so nobody was paused" in output
     # The id org-1 is also the name of another customer, which must not matter.
     app.paste(output)
-    until(lambda: {"id:org-1"} == app.provider.paused)
+    until(lambda: {"id:org-1"} == app.provider.runtime.current.paused)
     app.run("pause id:Acme")
     until(lambda: "the unknown id Acme (not the customer with that name) was paused" in timeline(app.provider))
 
@@ -95,7 +95,7 @@ def test_a_pause_and_a_resume_of_a_name_give_the_command_for_its_id(app: App) ->
     assert "id:acme was not paused" in output
     assert "'acme' is the name of id:org-1, which is still paused" in output
     app.paste(output)
-    until(lambda: {"id:Acme"} == app.provider.paused)
+    until(lambda: {"id:Acme"} == app.provider.runtime.current.paused)
     assert "Still paused: id:Acme" in app.run("resume org-2")
 
 
@@ -104,18 +104,18 @@ def test_a_limit_of_a_name_gives_the_command_for_its_id(app: App) -> None:
     until(lambda: "the limits of the unknown id acme" in timeline(app.provider))
     # The first limit does not make the id a known one.
     app.paste(app.run("limit acme --max-concurrent 2 --rps 0.5", exit_code=2))
-    until(lambda: "max_concurrent = 2, rps = 0.5" == app.provider.limit_overrides.get("org-1"))
+    until(lambda: "max_concurrent = 2, rps = 0.5" == app.provider.runtime.controls.overrides.descriptions.get("org-1"))
 
     assert "id:acme has its limits in the config" in app.run("limit acme --undo")
     app.paste(app.run("limit acme --undo"))
-    until(lambda: not app.provider.limit_overrides)
+    until(lambda: not app.provider.runtime.controls.overrides.descriptions)
 
 
 def test_an_unknown_id_is_paused_with_a_warning(app: App, state_dir: Path) -> None:
     assert "has seen no customer with the id 'org-9'" in app.run("pause org-9")
     assert "For an address, run `ezthrottle pause ip:192.0.2.7" in app.run("pause 192.0.2.7")
     assert "Warning" not in app.run("pause ip:192.0.2.7")
-    until(lambda: {"id:org-9", "id:192.0.2.7", "ip:192.0.2.7"} == app.provider.paused)
+    until(lambda: {"id:org-9", "id:192.0.2.7", "ip:192.0.2.7"} == app.provider.runtime.current.paused)
     assert [] == list(state_dir.rglob("*.lookup"))
 
 
@@ -123,7 +123,7 @@ def test_a_customer_that_has_never_competed_for_a_slot_is_known(app: App, monkey
     # The command ends as soon as a worker says that it knows the id.
     monkeypatch.setattr(customer_lookup, "_ANSWERS_TIMEOUT_S", 60.0)
     monkeypatch.setattr("ezthrottle_provider.cli.common.changes._ANSWER_TIMEOUT_S", 60.0)
-    app.provider.directory.remember_id(Customer("quiet"))
+    app.provider.runtime.identity.directory.remember_id(Customer("quiet"))
     assert "Warning" not in app.run("pause quiet")
 
 

@@ -44,7 +44,8 @@ queued = WSGIFairQueue(view, provider=provider)
 def app(environ, start_response):
     if environ["PATH_INFO"] != "/state":
         return queued(environ, start_response)
-    facts = {"off": provider.is_off, "paused": provider.paused, "limited": provider.limit_overrides}
+    current, limited = provider.runtime.current, provider.runtime.controls.overrides.descriptions
+    facts = {"off": current.is_off, "paused": current.paused, "limited": limited}
     start_response("200 OK", [])
     return [" ".join([os.getcwd(), *(name for name, value in facts.items() if value)]).encode()]
 """
@@ -268,10 +269,11 @@ with isolated_providers():
     for provider in (early, Provider(state_dir="../tmp", usage_db="usage.db")):
         queue = WSGIFairQueue(lambda environ, start: start("200 OK", []) or [], provider=provider)
         queue({"REQUEST_METHOD": "GET", "PATH_INFO": "/", "REMOTE_ADDR": "192.0.2.1"}, lambda *head: None).close()
-        assert (False, set(), None) == (provider.is_off, provider.paused, provider.quotas.storage.file)
+        current, quotas = provider.runtime.current, provider.runtime.accounting.quotas
+        assert (False, set(), None) == (current.is_off, current.paused, quotas.storage.file)
     early.resume("4")
     early.on()
-early.gate.tick()
+early.runtime.gate.tick()
 """
 
 

@@ -91,7 +91,7 @@ class RunningGateway:
 
     @property
     def pool(self) -> Any:
-        return self.app.provider.gate.scheduler.pools["default"]
+        return self.app.provider.runtime.gate.scheduler.pools["default"]
 
 
 @dataclass

@@ -152,7 +152,7 @@ async def test_tokens_are_charged_as_reported_or_else_estimated(
                 else response.read()
             )
         await soon(lambda: not gateway.pool.in_flight)
-    tokens = {row.customer[3:]: row.tokens for row in usage_of(gateway.app.provider.quotas)}
+    tokens = {row.customer[3:]: row.tokens for row in usage_of(gateway.app.provider.runtime.accounting.quotas)}
     assert tokens.pop("unseen") >= 110  # and as many as the last answer had in that time
     assert {"usage": 42, "silent": 115, "left": 115, "error": 0} == tokens
     assert b"accept-encoding" not in upstream.headers
@@ -165,10 +165,10 @@ def test_a_proxy_is_not_advised_to_add_slots_because_it_is_idle(is_proxy: bool, 
     events = []
     provider = Provider(max_concurrent=1, max_wait=600, is_proxy=is_proxy, clock=clock)
     provider.hooks.add(events.append)
-    gate = provider.gate
+    gate = provider.runtime.gate
     # One customer with such a queue would be a flooder, for whom more slots are never advised.
-    callers = [provider.directory.caller_of(f"id:{number}") for number in range(10)]
-    policy = provider.policies["GET", "/"]
+    callers = [provider.runtime.identity.directory.caller_of(f"id:{number}") for number in range(10)]
+    policy = provider.runtime.current.policies["GET", "/"]
     tickets = [gate.acquire(clock(), caller, policy) for caller in 70 * callers]
     for _ in range(650):
         clock.advance(0.1)

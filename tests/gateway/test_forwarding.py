@@ -83,7 +83,7 @@ async def test_changing_a_paths_case_evades_no_quota_and_gains_no_exemption(harn
     routes = [{"path": "/free", "exempt": True}, {"path": "/getReport", "quota": "1/hour"}]
     gateway = await harness.gateway((await harness.upstream()).url, config={"routes": routes})
     assert [200, 429] == [await gateway.status(path) for path in ("/getReport", "/GETREPORT")]
-    assert not any(gateway.app.provider.policies["GET", path].exempt for path in ("/FREE", "/HEALTH"))
+    assert not any(gateway.app.provider.runtime.current.policies["GET", path].exempt for path in ("/FREE", "/HEALTH"))
 
 
 async def test_a_body_cannot_become_a_second_request(harness: GatewayHarness) -> None:

@@ -97,7 +97,7 @@ async def test_a_list_counts_as_one_request_with_the_tokens_of_all_parts(start, 
     gateway, _ = await start(usage_db=tmp_path / "u.db", tiers={"default": {"quota": "20 tokens/day"}})
     await ask(gateway, prompt=PROMPTS, stream=stream)
     await soon(lambda: not gateway.pool.in_flight)
-    assert [(1, 21)] == [(row.requests, row.tokens) for row in usage_of(gateway.app.provider.quotas)]
+    assert [(1, 21)] == [(row.requests, row.tokens) for row in usage_of(gateway.app.provider.runtime.accounting.quotas)]
     assert 429 == (await ask(gateway, prompt=["a"]))[0]
 
 

@@ -73,7 +73,7 @@ class Client:
 
     @property
     def waiting(self) -> int:
-        return self.gateway.app.provider.gate.scheduler.backlog.count
+        return self.gateway.app.provider.runtime.gate.scheduler.backlog.count
 
 
 async def start(harness: GatewayHarness, *servers: Server, slots: int = 0, **config: Any) -> Client:
@@ -112,7 +112,7 @@ async def test_only_installed_models_get_a_pool_up_to_a_bound(harness: GatewayHa
     client = await start(harness, server, slots=1)
     for expected in (1, 1 + MAX_MODELS):
         assert {200} == {await client.ask("anna", model=name, status=200) for name in names}
-        assert expected == len(client.gateway.app.provider.gate.scheduler.pools)
+        assert expected == len(client.gateway.app.provider.runtime.gate.scheduler.pools)
         server.pages = ollama(*names)
         await client.gateway.app.probe()
 

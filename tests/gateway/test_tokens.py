@@ -46,12 +46,12 @@ def start(harness: GatewayHarness, keys: Keyring, tmp_path: Path) -> Any:
 
 
 def total(gateway: RunningGateway, state: str) -> int:
-    return sum(getattr(pool, state) for pool in gateway.app.provider.gate.scheduler.pools.values())
+    return sum(getattr(pool, state) for pool in gateway.app.provider.runtime.gate.scheduler.pools.values())
 
 
 async def charged(gateway: RunningGateway) -> int:
     await soon(lambda: not total(gateway, "in_flight"))
-    return sum(row.tokens for row in usage_of(gateway.app.provider.quotas))
+    return sum(row.tokens for row in usage_of(gateway.app.provider.runtime.accounting.quotas))
 
 
 CALLS = {

@@ -52,7 +52,9 @@ def scope_with(key):
 
 
 def caller_with(provider, key):
-    return provider.identify(scope_with(key)) or provider.resolve_blocking(scope_with(key))
+    return provider.runtime.identity.identify(scope_with(key)) or provider.runtime.identity.resolve_blocking(
+        scope_with(key)
+    )
 
 
 def test_full_control_store_skips_only_changes_that_do_not_fit(store_server, names, client, caplog):
@@ -75,7 +77,7 @@ def test_full_control_store_skips_only_changes_that_do_not_fit(store_server, nam
 def limits_of_a_later_worker(names, client):
     time.sleep(0.01)  # revisions are milliseconds
     provider = Provider()
-    ControlStore(names, limits=provider.controls.limits).sync(client)
+    ControlStore(names, limits=provider.runtime.controls.overrides.limits).sync(client)
     return {name: (entry.rps, entry.weight) for name, entry in provider.config.customers.items()}
 
 
@@ -88,7 +90,7 @@ def test_limit_overrides_reach_new_workers_until_removed(end, store_server, name
         assert {"acme": (5, 2)} == limits_of_a_later_worker(names, client)
 
         end(second)
-        second.controls.send_changes()
+        second.runtime.redis.sync_changes()
         assert {} == limits_of_a_later_worker(names, client)
 
 
@@ -121,11 +123,11 @@ def test_changes_arrive_again_after_a_malformed_reply(store_server, caplog):
     provider = Provider(redis_url=store_server.url, namespace=namespace, secret="s" * 32)
     with redis.Redis.from_url(store_server.url) as connection, closing(provider):
         connection.hset(key, "pause/id:acme", "malformed")
-        provider.start_blocking()
+        provider.runtime.lifecycle.start_blocking()
         until(lambda: "cannot read the operators' changes" in caplog.text)
         assert not provider.off()
         connection.hset(key, "pause/id:acme", "1 1")
-        until(lambda: {"id:acme"} == provider.paused)
+        until(lambda: {"id:acme"} == provider.runtime.current.paused)
 
 
 @pytest.mark.parametrize("name", ["acme", "ip:192.0.2.7"])
@@ -136,10 +138,10 @@ def test_forget_restores_the_configured_limits_of_one_customer(name):
         provider.pause(customer)
 
     CliRunner().invoke(main, ["forget", name])
-    provider.controls.poll(provider.gate.clock() + 1)
+    provider.runtime.controls.files.poll(provider.runtime.gate.clock() + 1)
 
-    until(lambda: {"id:other"} == provider.paused)
-    assert ["other"] == list(provider.limit_overrides)
+    until(lambda: {"id:other"} == provider.runtime.current.paused)
+    assert ["other"] == list(provider.runtime.controls.overrides.descriptions)
     assert {name: 9, "other": 1} == {id_: entry.rps for id_, entry in provider.config.customers.items()}
 
 
@@ -152,26 +154,31 @@ def test_plan_change_and_forget_do_not_scan_all_callers():
     message = FORGET + account_digest("id:9", provider.config)
 
     assert lines_run_by(lambda: provider.change(Customer("7", tier="pro"))) < 500
-    assert lines_run_by(lambda: provider.controls.messages.publish(message, "1")) < 500
-    assert lines_run_by(lambda: provider.directory.forget(lambda account: False)) > 1_000, "the control"
+    assert lines_run_by(lambda: provider.runtime.controls.messages.publish(message, "1")) < 500
+    assert lines_run_by(lambda: provider.runtime.identity.directory.forget(lambda account: False)) > 1_000, (
+        "the control"
+    )
 
     until(lambda: "ezthrottle-forget" not in [thread.name for thread in threading.enumerate()])
     assert "pro" == caller_with(provider, "7").tier
     assert kept is caller_with(provider, "8")
-    assert (None, False) == (provider.identify(scope_with("9")), provider.directory.is_known("id:9"))
+    assert (None, False) == (
+        provider.runtime.identity.identify(scope_with("9")),
+        provider.runtime.identity.directory.is_known("id:9"),
+    )
 
 
 def test_forget_searches_without_the_locks_that_requests_need():
     provider = Provider(resolve=Customer, tiers={"default": {"quota": "9/day"}})
-    quotas, held = provider.quotas, []
+    quotas, held = provider.runtime.accounting.quotas, []
     run_blocking(quotas.charge(quotas.find(caller_with(provider, "acme"), None, None), Patience()))
 
     def matches(account):
-        held.append(quotas.ledger._lock._is_owned() or provider.directory._lock.locked())
+        held.append(quotas.ledger._lock._is_owned() or provider.runtime.identity.directory._lock.locked())
         return True
 
     quotas.forget(matches)
-    provider.directory.forget(matches)
+    provider.runtime.identity.directory.forget(matches)
 
     assert {False} == set(held)
     assert [0] == [quota.used for quota in provider.usage("acme")]
@@ -193,11 +200,11 @@ def test_a_paused_customer_is_rejected_when_the_app_names_it(options):
             return response.status_code, "paused" in response.text
 
     provider.pause("acme")
-    assert [(429, True) if provider.enforce else (200, False), (200, False)] == [
+    assert [(429, True) if provider.runtime.current.enforce else (200, False), (200, False)] == [
         request_as("acme"),
         request_as("other"),
     ]
-    assert provider.enforce != ("acme" in served)
+    assert provider.runtime.current.enforce != ("acme" in served)
     provider.off()
     assert (200, False) == request_as("acme")
 
@@ -205,13 +212,18 @@ def test_a_paused_customer_is_rejected_when_the_app_names_it(options):
 def test_changes_from_a_script_that_serves_no_request_reach_the_workers(store_server):
     options = {"redis_url": store_server.url, "namespace": store_server.fresh_namespace(), "secret": "s" * 32}
     with closing(Provider(**options)) as worker:
-        worker.sync_thread.ensure_awake()
+        worker.runtime.redis.thread.ensure_awake()
         with closing(Provider(**options)) as script:
             script.pause("anna")
             script.limit("ben", rps=5)
             script.change(Customer("cleo", weight=2))
-        until(lambda: PLAN + "cleo" in worker.controls.messages.entries)
-        until(lambda: ({"id:anna"}, ["ben"]) == (worker.paused, list(worker.limit_overrides)))
+        until(lambda: PLAN + "cleo" in worker.runtime.controls.messages.entries)
+        until(
+            lambda: (
+                ({"id:anna"}, ["ben"])
+                == (worker.runtime.current.paused, list(worker.runtime.controls.overrides.descriptions))
+            )
+        )
 
 
 @pytest.mark.slow
@@ -224,7 +236,7 @@ def test_a_refund_from_a_script_is_sent_before_it_exits(store_server):
     with closing(FairQueue(app, resolve=lambda key: Customer("acme"), **options).provider_of(app)) as worker:
         for _ in range(6):
             app.test_client().get("/", headers={"x-api-key": "key"}).close()
-        worker.sync_thread.stop()  # sends the counts
+        worker.runtime.redis.thread.stop()  # sends the counts
         assert "" == subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True).stderr
         assert 4 == worker.usage("acme")[0].used
 
@@ -260,10 +272,10 @@ def test_controls_take_any_kind_of_id(customer, id_):
     provider = Provider(resolve=Customer)
     provider.limit(customer, rps=1)
     provider.pause(customer)
-    assert (1, {"id:" + id_}) == (caller_with(provider, id_).limits.rps, provider.paused)
+    assert (1, {"id:" + id_}) == (caller_with(provider, id_).limits.rps, provider.runtime.current.paused)
 
     provider.resume(customer)
-    assert set() == provider.paused
+    assert set() == provider.runtime.current.paused
 
 
 @pytest.mark.parametrize("seed", range(10))

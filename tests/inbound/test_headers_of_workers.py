@@ -19,12 +19,12 @@ def announced(*, workers=3, cluster=None, keys=("anna",), **options):
         return hello(environ, start_response)
 
     harness = AppHarness(app, **{"threads": 2, "max_concurrent": "auto", **options})
-    harness.provider.hosting.count_processes = lambda: workers
-    harness.provider.gate.scheduler.pools["default"].peers.cluster = cluster
+    harness.provider.runtime.hosting.count_processes = lambda: workers
+    harness.provider.runtime.gate.scheduler.pools["default"].peers.cluster = cluster
     if "max_concurrent_total" in options:
-        harness.provider.gate.scheduler.pools["default"].peers.total = options["max_concurrent_total"]
+        harness.provider.runtime.gate.scheduler.pools["default"].peers.total = options["max_concurrent_total"]
     for key in keys * 8:
-        harness.provider.gate.tick()
+        harness.provider.runtime.gate.tick()
         response = harness.request(key=key)
         response.read()
     headers = dict(response.headers)

@@ -99,10 +99,10 @@ async def test_retry_before_retry_after_is_rejected():
 async def test_the_usage_report_follows_the_providers_clock(tmp_path):
     service = service_with_quota(tier={"quota": "1000/day"}, usage_db=tmp_path / "usage.db")
     await service.get(key=b"k")
-    (before,) = usage_of(service.provider.quotas)
+    (before,) = usage_of(service.provider.runtime.accounting.quotas)
     service.clock.advance(32 * 86_400)
     await service.get(key=b"k")
-    assert before.month < max(row.month for row in usage_of(service.provider.quotas))
+    assert before.month < max(row.month for row in usage_of(service.provider.runtime.accounting.quotas))
 
 
 @pytest.mark.parametrize(

@@ -79,8 +79,8 @@ async def test_events_name_the_customer(enforce):
 async def test_dashboard_says_why_each_customer_waits():
     async with three_requests_each(customers=ANNA_CAPPED) as service:
         service.clock.advance(1.0)
-        service.provider.monitor.take_sample()
-        pool = service.provider.monitor.samples()[-1].pools["default"]
+        service.provider.runtime.monitor.take_sample()
+        pool = service.provider.runtime.monitor.samples()[-1].pools["default"]
         assert {"id:anna": "max_concurrent", "id:ben": ""} == {name: one.cause for name, one in pool.customers.items()}
         assert 0 == pool.customers_omitted
 
@@ -88,9 +88,9 @@ async def test_dashboard_says_why_each_customer_waits():
 async def test_limit_of_the_whole_tier_holds_and_is_shown_until_it_is_lifted():
     async with three_requests_each(tier={"max_concurrent_total": 2}) as service:
         assert {"id:anna": (1, 2), "id:ben": (1, 2)} == running_and_waiting(service)
-        assert {1} == {fair_rate(flow, pool)[1] for pool, flow in service.provider.gate.scheduler.customers()}
-        service.provider.monitor.take_sample()
-        customers = service.provider.monitor.samples()[-1].pools["default"].customers
+        assert {1} == {fair_rate(flow, pool)[1] for pool, flow in service.provider.runtime.gate.scheduler.customers()}
+        service.provider.runtime.monitor.take_sample()
+        customers = service.provider.runtime.monitor.samples()[-1].pools["default"].customers
         assert {("max_concurrent", 2)} == {(one.cause, one.max_concurrent) for one in customers.values()}
 
         service.provider.update(tiers={"free": {"max_concurrent_total": 0}})

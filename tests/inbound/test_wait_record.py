@@ -49,7 +49,9 @@ def test_a_wait_is_divided_among_its_causes():
 
 
 def delayed_request(headers=(), **options):
-    request = Admission(Provider(**options), {"type": "http", "method": "GET", "path": "/items", "headers": headers})
+    request = Admission(
+        Provider(**options).runtime, {"type": "http", "method": "GET", "path": "/items", "headers": headers}
+    )
     wait_reports.note_waits(request, "pool of acme", {"reserve": 1.5}, ended_at=10.0)
     return request
 

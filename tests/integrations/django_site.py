@@ -76,7 +76,7 @@ def broken(request: HttpRequest) -> HttpResponse:
 def state(request: HttpRequest) -> HttpResponse:
     one = provider()
     (pool,) = one.snapshot().pools
-    server = one.hosting.server
+    server = one.runtime.hosting.server
     slots = {"in_flight": pool.in_flight, "waiting": pool.waiting}
     return JsonResponse({**slots, "server": server and [server.name, server.threads], "served": len(served)})
 

@@ -65,7 +65,7 @@ def broken() -> str:
 @queue.exempt
 def state() -> dict[str, object]:
     (pool,) = queue.provider.snapshot().pools
-    server = queue.provider.hosting.server
+    server = queue.provider.runtime.hosting.server
     return {
         "in_flight": pool.in_flight,
         "waiting": pool.waiting,

@@ -74,7 +74,7 @@ async def test_requests_wait_until_a_slot_is_free(latch):
         app = ASGIHandler()
         exchanges = [Exchange("/") for _ in range(20)]
         tasks = [exchange.start(app) for exchange in exchanges]
-        await soon(lambda: 19 == site.provider.gate.scheduler.backlog.count)
+        await soon(lambda: 19 == site.provider.runtime.gate.scheduler.backlog.count)
         assert 1 == latch.inside
         latch.open()
         await asyncio.gather(*tasks)
@@ -102,10 +102,10 @@ async def test_disconnect_while_waiting_leaves_the_queue(latch):
         await soon(lambda: latch.inside)
         waiting = Exchange("/")
         task = waiting.start(app)
-        await soon(lambda: site.provider.gate.scheduler.backlog.count)
+        await soon(lambda: site.provider.runtime.gate.scheduler.backlog.count)
         waiting.disconnect()
         await task
-        assert (0, None) == (site.provider.gate.scheduler.backlog.count, waiting.status)
+        assert (0, None) == (site.provider.runtime.gate.scheduler.backlog.count, waiting.status)
         latch.open()
         await first
         assert 0 == site.in_flight
@@ -204,7 +204,7 @@ async def test_stream_releases_its_slot_as_the_routes_hold_specifies():
         for name, held in (("/body", [1, 1, 1]), ("/first", [1, 0, 0]), ("/none", [0, 0, 0])):
             response = await site.request_async(name)
             assert held == [site.in_flight async for _ in response], name
-            assert (0, 0) == (site.in_flight, site.provider.streams.total()), name
+            assert (0, 0) == (site.in_flight, site.provider.runtime.streams.total()), name
 
 
 async def test_sync_stream_keeps_its_slot_until_it_is_buffered():
@@ -289,7 +289,7 @@ def test_async_only_middleware_works_under_wsgi(monkeypatch):
         response = site.request()
         assert (200, 0) == (response.status_code, site.in_flight)
         assert set(response.headers) >= RATE_HEADERS
-        assert not site.provider.gate.loops.is_ticking  # threads keep the time, no event loop that is gone
+        assert not site.provider.runtime.gate.loops.is_ticking  # threads keep the time, no event loop that is gone
 
 
 async def test_sync_view_under_asgi_is_served_like_any_other():

@@ -124,10 +124,10 @@ def test_commands_without_redis_succeed_only_while_the_app_runs():
         with pytest.raises(CommandError, match="there are no processes of the namespace shop"):
             call_command("ezthrottle", "on")
         with closing(Provider(namespace="shop")) as app:
-            app.start_blocking()
+            app.runtime.lifecycle.start_blocking()
             call_command("ezthrottle", "off", stdout=output)
             call_command("ezthrottle", "status", stdout=output)
-    assert (True, 2) == (app.is_off, output.getvalue().count("1 process of the namespace shop"))
+    assert (True, 2) == (app.runtime.current.is_off, output.getvalue().count("1 process of the namespace shop"))
 
 
 def test_command_reports_config_errors_and_a_missing_subcommand():

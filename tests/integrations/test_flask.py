@@ -84,7 +84,7 @@ def test_request_blocks_its_thread_until_a_slot_is_free():
     first = harness.request()
     waiting = threading.Thread(target=lambda: seen.append(harness.request().data))
     waiting.start()
-    while not harness.provider.gate.scheduler.backlog.count:
+    while not harness.provider.runtime.gate.scheduler.backlog.count:
         pass
     assert [] == seen
     first.close()
@@ -332,7 +332,7 @@ def test_draining_queue_rejects_with_503():
         return error
 
     kept = harness.occupy_slot()
-    harness.provider.gate.drain()
+    harness.provider.runtime.gate.drain()
     assert 503 == harness.request().status_code
     assert isinstance(caught[0], ServiceUnavailable)
     assert "draining" == caught[0].refusal.reason
@@ -393,10 +393,10 @@ def test_each_followed_redirect_queues_again():
     assert 2 == sum(type(event).__name__ == "Granted" for event in harness.seen.events)
 
 
-@pytest.mark.parametrize("part", ["gate.acquire", "policies"])
+@pytest.mark.parametrize("part", ["gate.acquire", "current.policies"])
 def test_internal_error_fails_open(monkeypatch, part):
     harness = AppHarness()
-    owner, _, name = f"provider.{part}".rpartition(".")
+    owner, _, name = f"provider.runtime.{part}".rpartition(".")
     monkeypatch.setattr(operator.attrgetter(owner)(harness), name, lambda *arguments: 1 / 0)
     assert b"hello" == harness.request().data
     assert ["LimiterFailed"] == [type(event).__name__ for event in harness.seen.events]

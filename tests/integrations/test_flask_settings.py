@@ -235,7 +235,7 @@ def test_commands_without_redis_succeed_only_while_the_app_runs():
     FairQueue(app).provider_of(app)
     assert [1, 2, 2] == codes()
     with closing(Provider()) as running:
-        running.start_blocking()
+        running.runtime.lifecycle.start_blocking()
         assert [0, 0, 0] == codes()
 
 

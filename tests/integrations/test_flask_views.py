@@ -145,7 +145,7 @@ def test_stream_releases_its_slot_as_the_views_hold_specifies():
     for hold in ("body", "first-byte", "none"):
         _ = harness.app.test_client().get(f"/{hold}").data
     assert [1, 1, 1, 0, 0, 0] == held
-    assert 0 == provider.streams.total()
+    assert 0 == provider.runtime.streams.total()
 
 
 @pytest.mark.slow

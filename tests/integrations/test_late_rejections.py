@@ -41,14 +41,14 @@ class Observed:
         assert Counter(served=served, refused=refused) == counts
         assert self.events[Granted] == self.events[Finished]
 
-        scheduler = self.provider.gate.scheduler
-        monitor = self.provider.monitor
+        scheduler = self.provider.runtime.gate.scheduler
+        monitor = self.provider.runtime.monitor
         assert served == scheduler.pools["default"].ended
         assert served == sum(customer_state(pool, flow, 0.0).requests for pool, flow in scheduler.customers())
         assert refused == monitor.rejected_by_reason().total()
         _, errors_of_the_app = monitor.counts.take()
         assert not errors_of_the_app
-        assert not self.provider.gate.outcomes.pending
+        assert not self.provider.runtime.gate.outcomes.pending
 
 
 def names(request):
@@ -145,7 +145,7 @@ async def open_streams(provider, keys):
     statuses = [exchange.status for exchange in exchanges]
     assert all(b"retry-after" in exchange.headers for exchange in exchanges if exchange.status == 429)
     assert statuses.count(200) == len(runs)
-    assert 0 == provider.streams.total()
+    assert 0 == provider.runtime.streams.total()
     return statuses
 
 

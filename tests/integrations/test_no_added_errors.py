@@ -124,7 +124,7 @@ def test_a_rejection_by_the_queue_is_no_error_in_flask(errors, extend):
 
     get, provider = flask_app(extend)
     with get("/"):
-        provider.gate.drain()
+        provider.runtime.gate.drain()
         assert 503 == get("/").status_code
     assert [] == errors()
 

@@ -104,7 +104,7 @@ def rejections_of_one_client(path, **options):
         app.add_middleware(FairQueueMiddleware, provider=provider)
         with closing(provider):
             runner.run(call(app))
-            assert {} == provider.gate.scheduler.cleanups.answered
+            assert {} == provider.runtime.gate.scheduler.cleanups.answered
     return [event.reason for event in events if isinstance(event, Refused)]
 
 
@@ -145,7 +145,7 @@ def status_of_next_request(app, provider):
         body.close()
     status, body = successor.result()
     getattr(body, "close", lambda: None)()
-    assert {} == provider.gate.scheduler.cleanups.answered
+    assert {} == provider.runtime.gate.scheduler.cleanups.answered
     return status
 
 
@@ -192,9 +192,9 @@ def test_a_request_waits_for_a_generator_that_cleans_up_for_long_after_its_last_
         if not successors:
             successors.append(threads.submit(start, app))
             until(lambda: provider.snapshot().pools[0].waiting)
-            provider.gate.clock.advance(CLEANUP_S)
-            provider.gate.poll()
-            provider.gate.poll()
+            provider.runtime.gate.clock.advance(CLEANUP_S)
+            provider.runtime.gate.poll()
+            provider.runtime.gate.poll()
 
     successors = []
     app, provider = flask_site(lambda: (rows(), {"content-length": "3"}), "tier")

@@ -193,7 +193,7 @@ def flooded(request):
         site.app.after_request(lambda response: stack.decorate(response, flask.request.headers))
         site.app.register_error_handler(429, lambda error: ("Sorry", 429))
         send_flood(site.send)
-        yield site.send, site.provider.gate.clock
+        yield site.send, site.provider.runtime.gate.clock
         return
 
     def view(request, *_):

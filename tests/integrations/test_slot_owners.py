@@ -285,5 +285,5 @@ def test_a_test_client_that_reads_no_body_causes_no_warning(caplog):
     with flask_app("a stream") as (app, own):
         assert 200 == app.test_client().get("/").status_code
         gc.collect()
-        own.transfers.release_deferred()
+        own.runtime.transfers.release_deferred()
         assert (0, False) == (in_use(own), "W059" in caplog.text)

@@ -24,5 +24,5 @@ def test_the_logged_in_user_is_called_a_user_and_a_named_customer_is_not(
 
     with serving(view, trust_keys=False) as site:
         site.request()
-        assert ["4"] * names_customer == list(provider().directory.accounts)
-        assert expected == provider().monitor.label(account)
+        assert ["4"] * names_customer == list(provider().runtime.identity.directory.accounts)
+        assert expected == provider().runtime.monitor.label(account)

@@ -109,7 +109,7 @@ class Worker:
         self.provider = Provider(clock=clock, reported_units=["tokens", "exports"], **options)
         self._queue = WSGIFairQueue(self._app, provider=self.provider)
         self.post("/plain", Customer("warm"), 0, 200)
-        self.ledger = self.provider.quotas.ledger
+        self.ledger = self.provider.runtime.accounting.quotas.ledger
         self.ledger.flush()
         self.store = self.ledger.store.send = Faulty(self.ledger.store.send)
 

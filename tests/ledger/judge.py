@@ -112,7 +112,7 @@ class Worker:
         # A worker that does not know a route may serve one request to find out whether it uses a unit.
         for path in ("/plain", "/chat", "/export"):
             self.get(path, Customer("warm", tier="warm"), 1)
-        self.ledger = self.provider.quotas.ledger
+        self.ledger = self.provider.runtime.accounting.quotas.ledger
         self.ledger.flush()
         self.store = self.ledger.store.send = Faulty(self.ledger.store.send)
 
@@ -261,7 +261,9 @@ class History:
     def compare_reports(self):
         for worker in self.workers:
             worker.recover()
-        rows = [row for row in usage_of(self.workers[0].provider.quotas) if row.customer[3:] in CUSTOMERS]
+        rows = [
+            row for row in usage_of(self.workers[0].provider.runtime.accounting.quotas) if row.customer[3:] in CUSTOMERS
+        ]
         assert self.model.requests == {row[:3]: row.requests for row in rows}
         sure = [row for row in rows if row.customer not in self._unsure]
         assert [self.model.over_quota[row[:3]] for row in sure] == [row.over_quota for row in sure]

@@ -63,13 +63,13 @@ class Worker:
 
         def is_up():
             try:
-                self.provider.quotas.ledger.flush()
+                self.provider.runtime.accounting.quotas.ledger.flush()
             except StoreError:
                 return False
             return True
 
         until(is_up)
-        rows = [row.requests for row in usage_of(self.provider.quotas) if row.customer == "id:acme"]
+        rows = [row.requests for row in usage_of(self.provider.runtime.accounting.quotas) if row.customer == "id:acme"]
         return self.provider.usage("acme")[0].used, sum(rows)
 
 
@@ -195,7 +195,7 @@ def test_only_a_request_that_may_be_served_under_a_quota_asks_redis(
 ):
     worker = workers(quota, redis_url=own_server.url, usage_db=str(tmp_path / "usage.db"))
     worker.get()
-    store, steps = worker.provider.quotas.ledger.store, []
+    store, steps = worker.provider.runtime.accounting.quotas.ledger.store, []
     monkeypatch.setattr(store, "send", lambda *arguments, send=store.send: steps.append(1) or send(*arguments))
 
     worker.get(200)

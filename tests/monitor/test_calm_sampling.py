@@ -24,7 +24,7 @@ def reported_after_s(incident, begins_s, *, has_reader):
         simulation.client(name, pause_s=0.15, route="/orders")
         simulation.client(name, pause_s=0.25, route="/reports")
     if has_reader:
-        simulation.provider.monitor.note_reader()
+        simulation.provider.runtime.monitor.note_reader()
     simulation.run(begins_s)
 
     incident(simulation)

@@ -124,7 +124,7 @@ def test_a_stall_names_a_customer_only_if_it_is_the_only_one(stalled: list[str],
 )
 def test_no_message_advises_giving_a_flooder_more(caplog: pytest.LogCaptureFixture, options: dict) -> None:
     simulation = flood(**options)
-    simulation.provider.cpu_s = lambda: 0.0
+    simulation.provider.runtime.cpu_s = lambda: 0.0
     advice = set()
     for _ in range(70):
         simulation.run(1.0)
@@ -158,7 +158,7 @@ def test_the_headline_offers_buttons_or_says_how_to_get_them_and_has_the_command
 @pytest.mark.slow
 def test_an_alarm_in_the_log_has_the_name_and_the_command(caplog: pytest.LogCaptureFixture) -> None:
     simulation = MonitorSimulation(slots=32)
-    simulation.provider.directory.remember(Customer("7", name="Acme"))
+    simulation.provider.runtime.identity.directory.remember(Customer("7", name="Acme"))
     simulation.client("anna", pause_s=0.1)
     simulation.run(20.0)
     simulation.service = lambda route, running: 1e6
@@ -178,9 +178,9 @@ def test_a_command_has_a_customer_as_one_argument_that_means_that_account(accoun
 def test_a_command_shows_no_password(monkeypatch: pytest.MonkeyPatch) -> None:
     url = "redis://:hunter2@127.0.0.1:1/0"
     options = {"redis_url": url, "secret": "s" * 32, "enabled": False}
-    assert "ezthrottle pause 4" == Provider(**options).commands.pause("id:4")
+    assert "ezthrottle pause 4" == Provider(**options).runtime._commands.pause("id:4")
     monkeypatch.setenv("SHOP_REDIS", url)
-    assert "ezthrottle pause 4 --redis-url env:SHOP_REDIS" == Provider(**options).commands.pause("id:4")
+    assert "ezthrottle pause 4 --redis-url env:SHOP_REDIS" == Provider(**options).runtime._commands.pause("id:4")
 
 
 @pytest.mark.parametrize(
@@ -189,15 +189,15 @@ def test_a_command_shows_no_password(monkeypatch: pytest.MonkeyPatch) -> None:
 )
 def test_a_user_is_called_so_unless_its_id_may_be_a_secret(options: dict, user: str, expected: str) -> None:
     provider = Provider(**options)
-    assert expected == provider.name_of(provider.auto_identify.account_of(User(user)))
+    assert expected == provider.runtime.identity.name_of(provider.runtime.auto_identify.account_of(User(user)))
 
 
 def test_the_log_has_the_name_of_the_dashboard_and_the_account(caplog: pytest.LogCaptureFixture) -> None:
     provider = Provider()
-    account = provider.auto_identify.account_of(User("4"))
+    account = provider.runtime.auto_identify.account_of(User("4"))
     request = {"at": 0.0, "customer": account, "key": "", "tier": "", "pool": "default", "route": "GET /"}
     event = Refused(**request, reason="max_queue", retry_after_s=1.0, position=None, enforced=True)
     with caplog.at_level(logging.INFO):
-        provider.reporter.report(event)
+        provider.runtime.reporter.report(event)
     assert [True, True] == ["'user 4' (customer 'user:4')" in line for line in caplog.messages]
     assert caplog.messages[-1].endswith("To stop it, run `ezthrottle pause user:4`.")

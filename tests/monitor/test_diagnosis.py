@@ -160,7 +160,7 @@ def test_a_slowdown_names_who_has_most_of_the_running_requests_and_a_full_core()
     simulation.client("anna", pause_s=0.5)
     simulation.run(120.0)
     simulation.client("anna", pause_s=0.5, connections=40)  # it is alone, so nobody needs protection
-    simulation.provider.cpu_s = simulation.clock
+    simulation.provider.runtime.cpu_s = simulation.clock
     simulation.run(15.0)
     assert simulation.findings[0].text.endswith(
         "; anna has most of the running requests; this process uses a full core"
@@ -184,7 +184,7 @@ def test_a_rejected_bystander_is_an_alarm_even_if_its_name_is_part_of_the_floode
 @pytest.mark.extended
 def test_rejections_are_counted_after_thousands_of_other_customers_were_rejected() -> None:
     simulation = MonitorSimulation()
-    monitor = simulation.provider.monitor
+    monitor = simulation.provider.runtime.monitor
     for number in range(1_500):
         simulation.provider.pause(f"gone-{number}")
         simulation.client(f"gone-{number}", pause_s=0.0)
@@ -315,20 +315,20 @@ def test_among_thousands_of_customers_the_busiest_is_always_shown_and_the_rate_i
     pools = []
     for _ in range(3):
         simulation.run(1.0)
-        pools.append(simulation.provider.monitor.samples()[-1].pools["default"])
+        pools.append(simulation.provider.runtime.monitor.samples()[-1].pools["default"])
     assert [True] * 3 == ["id:batch" in pool.customers for pool in pools]
     assert 1_900 == pytest.approx((pools[-1].completed - pools[0].completed) / 2, rel=0.1)
 
 
 def test_open_streams_without_a_slot_do_not_hide_a_customer_that_uses_slots() -> None:
-    gate = (provider := MonitorSimulation(slots=40).provider).gate
-    policy = provider.policies["GET", "/", ""]
+    gate = (provider := MonitorSimulation(slots=40).provider).runtime.gate
+    policy = provider.runtime.current.policies["GET", "/", ""]
     for number in range(60):
         gate.detach(gate.acquire(gate.clock(), Caller(f"id:stream-{number}", "k", True, Limits()), policy))
     gate.acquire(gate.clock(), Caller("id:batch", "b", True, Limits()), policy)
-    provider.gate.clock.advance(1.0)
-    provider.monitor.take_sample()
-    assert "id:batch" == next(iter(provider.monitor.samples()[-1].pools["default"].customers))
+    provider.runtime.gate.clock.advance(1.0)
+    provider.runtime.monitor.take_sample()
+    assert "id:batch" == next(iter(provider.runtime.monitor.samples()[-1].pools["default"].customers))
 
 
 # -- the log ---------------------------------------------------------------------------------------------------------
@@ -358,18 +358,20 @@ def test_a_wait_under_an_address_counts_for_the_customer_that_the_app_names_late
 ) -> None:
     simulation = MonitorSimulation(slots=2)
     provider = simulation.provider
-    policy = provider.policies["GET", "/a", ""]
+    policy = provider.runtime.current.policies["GET", "/a", ""]
     acme = Caller("id:acme", "a", True, Limits())
     address = Caller("ip:192.0.2.7", "b", True, Limits(), is_anonymous=True)
     for caller in (acme, acme, address):
-        ticket = provider.gate.acquire(simulation.clock(), caller, policy)
+        ticket = provider.runtime.gate.acquire(simulation.clock(), caller, policy)
     simulation.run(2.2)
 
-    provider.gate.abandon(ticket)
+    provider.runtime.gate.abandon(ticket)
     named = Caller(owner, "b", True, Limits())
-    monkeypatch.setattr(provider.directory, "reclassify", lambda caller, route: named if caller is address else caller)
+    monkeypatch.setattr(
+        provider.runtime.identity.directory, "reclassify", lambda caller, route: named if caller is address else caller
+    )
     for _ in range(40):
-        provider.gate.acquire(simulation.clock(), acme, policy)
+        provider.runtime.gate.acquire(simulation.clock(), acme, policy)
     simulation.run(3.0)
     [flood] = [finding for finding in simulation.findings if finding.kind == "flood"]
     assert f"; others wait {expected}" in flood.text

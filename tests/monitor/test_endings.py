@@ -25,7 +25,7 @@ def test_the_headline_is_clear_six_seconds_after_a_pause(is_paused: bool) -> Non
 
     simulation.provider.pause("acme")
     if not is_paused:
-        simulation.provider.monitor._sampler._paused = tuple
+        simulation.provider.runtime.monitor._sampler._paused = tuple
     simulation.run(6.0)
     assert is_paused == all("acme" not in one.text for one in simulation.findings)
 
@@ -41,8 +41,8 @@ def test_a_flooder_of_the_database_is_not_reported_for_the_ordinary_requests_tha
         running = asyncio.create_task(trial.run({}))
         while await asyncio.sleep(0.25, result=not running.done()):
             provider = trial._apps[0].provider
-            floods = protection_of(provider.gate.scheduler.pools["default"]).floods
-            if provider.windows.flooders(provider.gate.clock()):
+            floods = protection_of(provider.runtime.gate.scheduler.pools["default"]).floods
+            if provider.runtime.windows.flooders(provider.runtime.gate.clock()):
                 reported_at.append(trial._now())
             if floods is not None and floods.window.flooder is not None:
                 remembered_at.append(trial._now())

@@ -230,7 +230,7 @@ class _Process(Simulation._process_class):
     def _enter(self, request):
         self.entered.append((request, self.loop.now))
         if request.sent.customer not in self.names:
-            self.names[request.sent.customer] = self.provider.identify(_scope_of(request.sent)).account
+            self.names[request.sent.customer] = self.provider.runtime.identity.identify(_scope_of(request.sent)).account
         super()._enter(request)
 
     def record(self):
@@ -255,11 +255,11 @@ def check(seed):
     for second in range(1, int(scenario.seconds) + 20):
         simulation.run(second)
         for process, by_time in reported.items():
-            monitor = process.provider.monitor
+            monitor = process.provider.runtime.monitor
             monitor.take_sample()  # as the dashboard does
             samples = monitor.samples()
             slots = [pool.slots for sample in samples[-3:] for pool in sample.pools.values()]
-            by_time[samples[-1].at - process.provider.gate.clock() + second] = monitor.findings, slots
+            by_time[samples[-1].at - process.provider.runtime.gate.clock() + second] = monitor.findings, slots
     # The usual time comes from all processes, and by the time of sending: the first to complete are the quick ones.
     small = of_small_customers([one for process in reported for one in process.record()])
     early = [one for one in small if one.sent_s < min(30.0, scenario.event_at_s) and one.ended_s < inf]

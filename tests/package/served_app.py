@@ -177,19 +177,19 @@ def serve(provider, send, threads):
     """Send a first request, one that queues and one that is rejected, and do the periodic work. Return the statuses."""
     first = send()
 
-    provider.gate.pause(paused=True)
+    provider.runtime.gate.pause(paused=True)
     queued = threads.submit(send)
     while not queued.done() and not provider.snapshot().pools[0].waiting:
         time.sleep(0.005)
     rejected = send()
-    provider.gate.pause(paused=False)
+    provider.runtime.gate.pause(paused=False)
     statuses = [first, queued.result(), rejected, send()]
 
-    provider.gate.tick()
-    provider.monitor.take_sample()
+    provider.runtime.gate.tick()
+    provider.runtime.monitor.take_sample()
     # The paths of the config are checked some seconds after the first request.
     for delay_s in (0, 60):
-        provider.wiring.on_tick(provider.gate.clock() + delay_s)
+        provider.runtime.wiring.on_tick(provider.runtime.gate.clock() + delay_s)
     return statuses
 
 

@@ -136,11 +136,11 @@ async def test_queued_request_stays_within_its_call_budget(slots, budget):
 
 async def test_rejected_request_stays_within_its_call_budget():
     app = asgi_app(trust_keys=True, max_concurrent=2, max_queue=1)
-    app.provider.gate.pause(paused=True)
+    app.provider.runtime.gate.pause(paused=True)
     waiting = asyncio.create_task(Exchange(key=b"key 0").through(app))
     calls = await calls_of_request(app, status=429)
 
-    app.provider.gate.pause(paused=False)
+    app.provider.runtime.gate.pause(paused=False)
     assert 200 == (await waiting).status
     assert calls <= TOLERANCE * 70
 
@@ -158,7 +158,7 @@ def test_request_of_a_customer_from_the_long_tail_stays_within_its_call_budget(o
             clock.advance(0.01)
             assert 200 == (await Exchange(key=customer.encode()).through(queue)).status
             if round(100 * clock()) % 25 == 0:
-                provider.gate.tick()
+                provider.runtime.gate.tick()
 
     async def count():
         asyncio.get_running_loop().time = lambda: 0.0

@@ -94,7 +94,7 @@ async def test_one_trace_covers_the_caller_the_queue_wait_and_the_outbound_reque
 
         async def app(scope: Any, receive: Any, send: Any) -> None:
             if scope["path"] == "/slow":
-                await soon(lambda: provider.gate.scheduler.backlog.count)
+                await soon(lambda: provider.runtime.gate.scheduler.backlog.count)
                 await asyncio.sleep(0.1)
             else:
                 parent = propagate.extract({header: dict(scope["headers"])[header.lower().encode()].decode()})
@@ -192,11 +192,11 @@ def test_a_request_with_many_waits_has_few_spans_that_add_up_to_its_delay(place:
     traces.add_span_processor(Recorder(ended))
     provider = Provider()
     instrument(provider, tracer_provider=traces)
-    request = Admission(provider, {"type": "http", "method": "GET", "path": "/export", "headers": []})
+    request = Admission(provider.runtime, {"type": "http", "method": "GET", "path": "/export", "headers": []})
 
     with traces.get_tracer("server").start_as_current_span("GET /export") as server_span:
         for chunk in range(1000):
-            note_waits(request, place, {"app pool": 0.5}, ended_at=provider.gate.clock() + chunk)
+            note_waits(request, place, {"app pool": 0.5}, ended_at=provider.runtime.gate.clock() + chunk)
         note_rejection(request, "quota")
     request.release()
 

@@ -7,6 +7,7 @@ from dataclasses import replace
 
 import pytest
 
+from ezthrottle_provider.inbound.provider_source import source_of
 from ezthrottle_provider.instrumentation import CapacityFound, Event, LimitEnded
 from ezthrottle_provider.page.auth import PageRequest
 from ezthrottle_provider.page.local_source import AdaptiveLimitRow
@@ -91,7 +92,7 @@ def test_the_limit_of_several_processes_has_a_sentence_for_each_fact(limiting: i
     simulation = MonitorSimulation(slots=None)
     processes = [ProcessRow(f"host:{number}", "sharing", 0.0, 0.0, 4, 4, 0, 0, 0) for number in range(3)]
     limit = AdaptiveLimitRow("default", 8, "a request took long", limiting)
-    view = replace(simulation.provider.page_source().view(), processes=processes, adaptive_limits=[limit])
+    view = replace(source_of(simulation.provider.runtime).view(), processes=processes, adaptive_limits=[limit])
 
     html = simulation.provider.page()._render_overview(view, "/", "", "")
     assert f"limited to about 8. That is the total for {total}. One process found that a request took long." in html

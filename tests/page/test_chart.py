@@ -6,6 +6,7 @@ import re
 
 import pytest
 
+from ezthrottle_provider.inbound.provider_source import source_of
 from ezthrottle_provider.monitor.history import ChartPoint
 from ezthrottle_provider.page.chart import Chart
 from tests.page.visits import visit_with_token
@@ -21,8 +22,8 @@ def test_the_page_opens_with_the_last_hour_and_a_y_axis(every_s: int) -> None:
     simulation.run(1.0)
     for _ in range(3700 // every_s):
         simulation.clock.advance(every_s)
-        simulation.provider.monitor.take_sample()
-    view = simulation.provider.page_source().view()
+        simulation.provider.runtime.monitor.take_sample()
+    view = source_of(simulation.provider.runtime).view()
     assert {30} == set(Chart(view.charts, view.slots, view.wall_time).stacked)
     body = visit_with_token(simulation.provider.page()).body.decode()
     assert "an hour ago" in body

@@ -8,6 +8,7 @@ from itertools import cycle
 import pytest
 
 from ezthrottle_provider import Provider
+from ezthrottle_provider.inbound.provider_source import source_of
 from ezthrottle_provider.monitor.history import recent_rates
 from ezthrottle_provider.monitor.periods import merge_periods
 from ezthrottle_provider.monitor.samples import CustomerState
@@ -36,21 +37,21 @@ class Servers:
         provider = next(self._next)
         new = Caller(account, account, account.startswith("id:"), Limits(), tier="default")
         caller = self._callers.setdefault((provider, account), new)
-        ticket = provider.gate.acquire(self.clock(), caller, provider.policies["GET", path, ""])
+        ticket = provider.runtime.gate.acquire(self.clock(), caller, provider.runtime.current.policies["GET", path, ""])
         self.clock.advance(seconds)
 
         ticket.headers_s = seconds
-        provider.monitor.counts.record_error_response(ticket, status)
+        provider.runtime.monitor.counts.record_error_response(ticket, status)
         if named:
-            provider.note_customer(ticket, named)
-        provider.gate.release(ticket, cost)
+            provider.runtime.queueing.note_customer(ticket, named)
+        provider.runtime.gate.release(ticket, cost)
         self.clock.advance(pause_s)
         return ticket
 
     def rows(self):
         """Return the customers on the dashboard of the first server."""
         self.clock.advance(1.0)
-        return {row.customer: row for row in self.providers[0].page_source().view().customers}
+        return {row.customer: row for row in source_of(self.providers[0].runtime).view().customers}
 
     def summed_rows(self):
         """Return the customers of ``ezthrottle status``."""
@@ -58,8 +59,8 @@ class Servers:
         return {row.customer: row for row in story_of(parse_statuses(statuses)).customers}
 
     def _status(self, name, provider):
-        samples = provider.monitor.samples()
-        scheduler = provider.gate.scheduler
+        samples = provider.runtime.monitor.samples()
+        scheduler = provider.runtime.gate.scheduler
         return encode_status(
             ProcessState(scheduler, name),
             scheduler,
@@ -144,11 +145,11 @@ def test_a_request_that_holds_no_slot_has_no_latency_and_its_error_counts_once()
     for _ in range(4):
         ticket = servers.serve("id:anna", 0.0001, pause_s=0.4)
     for _ in range(2):
-        servers.providers[0].monitor.counts.record_error_response(ticket, 500)
+        servers.providers[0].runtime.monitor.counts.record_error_response(ticket, 500)
 
     row = servers.rows()["id:anna"]
     assert (4, None, 0.25) == (row.requests, row.inside_s, row.errors)
-    assert not servers.providers[0].page_source().view().routes
+    assert not source_of(servers.providers[0].runtime).view().routes
 
 
 def test_latency_leaves_out_the_wait_and_the_requests_that_still_run():
@@ -158,7 +159,7 @@ def test_latency_leaves_out_the_wait_and_the_requests_that_still_run():
     simulation.client("anna", pause_s=0.1, connections=10)
     simulation.run(20.0)
 
-    rows = {row.customer: row for row in simulation.provider.page_source().view().customers}
+    rows = {row.customer: row for row in source_of(simulation.provider.runtime).view().customers}
     assert pytest.approx((5.0, 0.4), rel=0.1) == (rows["id:anna"].per_s, rows["id:anna"].inside_s)
     assert (1, 0.0, None) == (rows["id:slow"].in_flight, rows["id:slow"].per_s, rows["id:slow"].inside_s)
 
@@ -168,7 +169,7 @@ def test_the_last_hour_of_several_processes_adds_up_to_the_requests_of_a_rare_cu
     for _ in range(120):
         servers.serve("id:anna", 0.4, pause_s=19.6)
 
-    details = [provider.page_source().customer("id:anna") for provider in servers.providers]
+    details = [source_of(provider.runtime).customer("id:anna") for provider in servers.providers]
     periods = merge_periods([period for one in details for period in one.periods], details[0].now)
     assert 120 == sum(period.requests for period in periods)
     assert pytest.approx([0.4] * len(periods)) == [period.latency_s / period.timed for period in periods]
@@ -197,7 +198,7 @@ def test_the_snapshot_keeps_the_cost_of_a_rare_customer():
     provider = servers.providers[0]
     for _ in range(5):
         servers.clock.advance(5.0)
-        provider.gate.tick()
+        provider.runtime.gate.tick()
         servers.serve("id:anna", 0.4)
     assert pytest.approx(2.0) == provider.snapshot().pools[0].customers[0].served_cost
 
@@ -205,14 +206,14 @@ def test_the_snapshot_keeps_the_cost_of_a_rare_customer():
 def test_a_worker_of_a_dispatcher_leaves_its_errors_to_that():
     servers = Servers()
     provider = servers.providers[0]
-    provider.gate.scheduler.pools["default"].peers.is_dispatched = True
+    provider.runtime.gate.scheduler.pools["default"].peers.is_dispatched = True
     for _ in range(100):
         servers.serve("id:anna", 0.1, status=500)
-    assert "errors" not in [finding.kind for finding in provider.monitor.findings]
+    assert "errors" not in [finding.kind for finding in provider.runtime.monitor.findings]
 
 
 def test_tallies_are_bounded():
     servers = Servers()
     for number in range(2_500):
         servers.serve(f"id:{number}", 0.001)
-    assert 2_000 == len(servers.providers[0].gate.scheduler.pools["default"].tallies)
+    assert 2_000 == len(servers.providers[0].runtime.gate.scheduler.pools["default"].tallies)

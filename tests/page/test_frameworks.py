@@ -116,15 +116,15 @@ def test_the_token_opens_the_dashboard_in_django_too(monkeypatch: pytest.MonkeyP
 
 
 def errors_seen(provider: Provider) -> int:
-    provider.monitor._sampled_at = float("-inf")
-    provider.monitor.take_sample()
-    return sum(sum(sample.error_responses.values()) for sample in provider.monitor.samples())
+    provider.runtime.monitor._sampled_at = float("-inf")
+    provider.runtime.monitor.take_sample()
+    return sum(sum(sample.error_responses.values()) for sample in provider.runtime.monitor.samples())
 
 
 def test_concurrent_sampling_loses_no_error_counts() -> None:
     provider = Provider(trust_keys=True)
-    monitor = provider.monitor
-    destinations = provider.monitor.destinations
+    monitor = provider.runtime.monitor
+    destinations = provider.runtime.monitor.destinations
 
     def overtake() -> Any:
         monitor.destinations = destinations

@@ -17,7 +17,7 @@ ID = "0b0f6a52-6f0e-4d0c-9a39-3f4c1f6c8e11"
 
 def test_the_page_shows_the_name_as_text_and_the_id_only_on_the_page_of_the_customer() -> None:
     simulation = MonitorSimulation(slots=2)
-    simulation.provider.directory.remember(Customer(ID, name=HOSTILE))
+    simulation.provider.runtime.identity.directory.remember(Customer(ID, name=HOSTILE))
     simulation.client("anna", pause_s=0.1)
     simulation.client(ID, pause_s=0.0, connections=30)
     simulation.run(20.0)
@@ -36,7 +36,7 @@ def test_the_page_shows_the_name_as_text_and_the_id_only_on_the_page_of_the_cust
 
 def test_messages_and_the_timeline_show_the_name_of_a_customer_with_a_short_id() -> None:
     simulation = MonitorSimulation(slots=2, max_queue=20)
-    simulation.provider.directory.remember(Customer("1", name="Acme"))
+    simulation.provider.runtime.identity.directory.remember(Customer("1", name="Acme"))
     simulation.client("anna", pause_s=0.1)
     simulation.client("1", pause_s=0.0, connections=30)
     simulation.run(20.0)
@@ -72,11 +72,11 @@ def test_a_display_name_is_sanitized_instead_of_rejected(name: str | None, kept:
 
 def test_a_plan_neither_carries_a_name_nor_removes_one() -> None:
     provider = Provider()
-    provider.directory.remember(Customer("7", name="Acme"))
+    provider.runtime.identity.directory.remember(Customer("7", name="Acme"))
     provider.change(Customer("7", weight=2, name="Acme"))
-    sent = json.loads(provider.controls.messages.entries["plan/7"][1])
+    sent = json.loads(provider.runtime.controls.messages.entries["plan/7"][1])
     assert {"id", "tier", "weight", "priority", "timezone", "quota"} == sent.keys()
-    assert Customer("7", weight=2, name="Acme") == provider.directory.accounts["7"]
+    assert Customer("7", weight=2, name="Acme") == provider.runtime.identity.directory.accounts["7"]
 
 
 def test_a_pickle_keeps_the_name() -> None:
@@ -86,7 +86,7 @@ def test_a_pickle_keeps_the_name() -> None:
 def test_a_paused_id_does_not_pass_for_the_customer_with_that_name() -> None:
     simulation = MonitorSimulation()
     provider = simulation.provider
-    provider.directory.remember(Customer("org-1", name="acme"))
+    provider.runtime.identity.directory.remember(Customer("org-1", name="acme"))
     simulation.client("org-1", pause_s=0.1)
     simulation.run(5.0)
     note = "is paused (this is an id, and not the customer with that name)"

@@ -27,7 +27,7 @@ def blamed_on_one_thread(simulation: MonitorSimulation, wait_s: float = 1.0) -> 
     backlog = ServerBacklog(wait_s=wait_s)
     samples = [
         replace(one, has_one_thread=True, server_backlog=backlog, occupations=())
-        for one in simulation.provider.monitor.samples()
+        for one in simulation.provider.runtime.monitor.samples()
     ]
     return [finding.text for finding in diagnose(samples) if finding.kind == "occupied"]
 
@@ -67,7 +67,7 @@ def test_the_main_user_of_a_slow_database_is_named(is_slow_now: bool, level: str
     simulation.client("quiet", pause_s=0.3)
     simulation.run(3.0)
     flooders = [Flooder("id:7", "GET /export", is_slow_now, "acme")]
-    [finding] = diagnose([replace(one, flooders=flooders) for one in simulation.provider.monitor.samples()])
+    [finding] = diagnose([replace(one, flooders=flooders) for one in simulation.provider.runtime.monitor.samples()])
     assert ("occupied", level, "id:7") == (finding.kind, finding.level, finding.customer)
     assert finding.text.startswith(f"the database {verb} slow")
     assert "acme" in finding.text

@@ -42,7 +42,7 @@ def test_use_counts_running_requests_and_more_quick_ones_than_leave_a_record(lon
     simulation.client("quick", pause_s=0.0, connections=2)
     simulation.run(14.0)
 
-    uses = {row.customer: row.use for row in recent_rates(simulation.provider.monitor.samples())}
+    uses = {row.customer: row.use for row in recent_rates(simulation.provider.runtime.monitor.samples())}
     assert pytest.approx({"id:slow": 0.75, "id:quick": 0.25}, abs=0.02) == uses
 
 

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from ezthrottle_provider import Customer
+from ezthrottle_provider.inbound.provider_source import source_of
 from ezthrottle_provider.page.workers_source import WorkersSource
 from testsupport.dashboard.simulation import MonitorSimulation
 
@@ -22,11 +23,11 @@ def calm_worker(tmp_path: Path) -> WorkersSource:
     sources = []
     for flood in (0, 40):
         simulation = MonitorSimulation(slots=2)
-        simulation.provider.directory.remember(Customer("7", name="Acme" if flood else ""))
+        simulation.provider.runtime.identity.directory.remember(Customer("7", name="Acme" if flood else ""))
         simulation.client("anna", pause_s=0.2)
         simulation.client("7", pause_s=0.0, connections=flood)
         simulation.run(8.0)
-        own = simulation.provider.page_source()
+        own = source_of(simulation.provider.runtime)
         sources.append(WorkersSource(own, state_dir=str(tmp_path), app="shop", workers=lambda: 1))
 
     calm, flooded = sources

@@ -34,7 +34,7 @@ def test_old_and_new_workers_agree_after_random_changes(released, store_server, 
     def on_new(provider, changes):
         for customer, limits in changes:
             provider.limit(customer, **limits)
-        provider.controls.send_changes()
+        provider.runtime.redis.sync_changes()
         return {name: [one.weight, one.rps] for name, one in provider.config.customers.items()}
 
     # Every version ignores a timeout above 1 s and then starts with 50 ms, which a busy machine exceeds.

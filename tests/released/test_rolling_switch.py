@@ -19,10 +19,11 @@ import sys, time
 from ezthrottle_provider import Provider
 
 provider = Provider(redis_url=sys.argv[1], secret="s" * 32)
-provider.start_blocking()
+runtime = getattr(provider, "runtime", provider)  # a provider of 0.9.0 is all its parts
+getattr(runtime, "lifecycle", provider).start_blocking()
 while True:
-    provider.gate.tick()
-    print("off" if provider.is_off else "on")
+    runtime.gate.tick()
+    print("off" if getattr(runtime, "current", provider).is_off else "on")
     time.sleep(0.02)
 """
 
@@ -48,8 +49,8 @@ class App:
         """Return whether a worker of today's version that starts now is switched off by the files."""
         self._monkeypatch.chdir(self._folder)
         with closing(Provider(redis_url=self._url, secret=SECRET)) as provider:
-            provider.controls.poll(provider.gate.clock())
-            return provider.is_off
+            provider.runtime.controls.files.poll(provider.runtime.gate.clock())
+            return provider.runtime.current.is_off
 
 
 @pytest.fixture

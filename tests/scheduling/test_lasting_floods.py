@@ -93,10 +93,10 @@ POSTING = Posting(1000.0, "worker", REPORT)
 def test_a_report_reaches_another_machine_through_redis(store_server):
     options = {"redis_url": store_server.url, "secret": "s" * 32, "namespace": store_server.fresh_namespace()}
     with closing(Provider(**options)) as old, closing(Provider(**options)) as new:
-        RedisBoard(old.controls.messages).write("default", encode_posting(POSTING))
-        old.controls.send_changes()
-        new.controls.send_changes()
-        assert POSTING == parse_posting(RedisBoard(new.controls.messages).read("default"), 1001.0)
+        RedisBoard(old.runtime.controls.messages).write("default", encode_posting(POSTING))
+        old.runtime.redis.sync_changes()
+        new.runtime.redis.sync_changes()
+        assert POSTING == parse_posting(RedisBoard(new.runtime.controls.messages).read("default"), 1001.0)
 
 
 def test_an_expired_report_is_ignored():
@@ -160,7 +160,7 @@ def test_a_flood_at_night_is_limited_as_soon_as_others_return():
     simulation = Simulation(DATABASE, USUAL_FLOODS["at night"], queue=NOTHING_SET)
     simulation.run(252.0)
     (provider,) = simulation.providers
-    assert protection_of(provider.gate.scheduler.pools["default"]).adaptive.window.size < 2 * DATABASE.capacity
+    assert protection_of(provider.runtime.gate.scheduler.pools["default"]).adaptive.window.size < 2 * DATABASE.capacity
 
 
 @pytest.mark.parametrize("path", ["/", "/export"])

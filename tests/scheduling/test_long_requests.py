@@ -194,9 +194,9 @@ def test_the_culprit_is_named_while_it_lasts(server, caplog):
 
     [provider] = simulation.providers
     simulation.run(ENDS_S + 15)
-    assert [] == provider.long_requests.occupations(provider.gate.clock())
+    assert [] == provider.runtime.long_requests.occupations(provider.runtime.gate.clock())
     simulation.run(ENDS_S + 60)
-    assert () == protection_of(provider.gate.scheduler.pools["default"]).containment.bulkheads
+    assert () == protection_of(provider.runtime.gate.scheduler.pools["default"]).containment.bulkheads
 
 
 @pytest.mark.parametrize("incident", [exports, stuck])
@@ -264,7 +264,7 @@ def test_max_wait_stays_unset_through_a_file_and_an_update(tmp_path):
 
 def test_the_dashboard_says_why_the_culprit_waits():
     [provider] = run([quiet(), long_exports()], until_s=45).providers
-    pool = provider.gate.scheduler.pools["default"]
+    pool = provider.runtime.gate.scheduler.pools["default"]
     causes = {(name.partition(" ")[0], wait_cause(flow)) for name, flow in pool.root.children.items()}
     assert ("id:noisy", "long requests") in causes
     assert ("id:quiet", "long requests") not in causes

@@ -62,7 +62,7 @@ def test_slots_that_come_free_just_after_the_loop_blocks_go_to_other_workers(own
 
     async def queue_and_block(provider):
         requests = asyncio.gather(*(get_async(provider) for _ in range(QUEUED)))
-        await asyncio.to_thread(until, lambda: provider.gate.scheduler.backlog.count == QUEUED)
+        await asyncio.to_thread(until, lambda: provider.runtime.gate.scheduler.backlog.count == QUEUED)
         is_blocked.set()
         may_go_on.wait(15)
         return await requests
@@ -72,11 +72,11 @@ def test_slots_that_come_free_just_after_the_loop_blocks_go_to_other_workers(own
         all_run.wait()
         queued = threads.submit(asyncio.run, queue_and_block(blocked))
         assert [["200 OK"]] * SLOTS == [one.result() for one in first]
-        until(lambda: blocked.gate.poll_asked_at is not None)
+        until(lambda: blocked.runtime.gate.poll_asked_at is not None)
 
         later = [threads.submit(get, healthy, all_run.wait) for _ in range(SLOTS)]
         all_run.wait()
-        assert 0 == blocked.gate.scheduler.pools["default"].in_flight
+        assert 0 == blocked.runtime.gate.scheduler.pools["default"].in_flight
         may_go_on.set()
         assert [["200 OK"]] * SLOTS == [one.result() for one in later]
         assert [200] * QUEUED == queued.result()

@@ -34,14 +34,14 @@ def _own_folders(state_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatc
 def worker(**options: object) -> Provider:
     """Return a provider that has found its server, and has had a request."""
     provider = Provider(**options)
-    provider.hosting.server = HostServer("a server", None)
-    provider.controls._sync_files(0.0)
+    provider.runtime.hosting.server = HostServer("a server", None)
+    provider.runtime.controls.files._sync(0.0)
     return provider
 
 
 def changes_of(provider: Provider) -> tuple[set[str], dict[str, str]]:
-    provider.controls._sync_files(0.0)
-    return set(provider.paused), dict(provider.limit_overrides)
+    provider.runtime.controls.files._sync(0.0)
+    return set(provider.runtime.current.paused), dict(provider.runtime.controls.overrides.descriptions)
 
 
 def run(*arguments: str) -> tuple[int, str]:
@@ -158,13 +158,15 @@ def test_pauses_beyond_the_bound_stay_in_their_process(monkeypatch, caplog) -> N
 @pytest.mark.parametrize(("workers", "are_equal"), [(2, True), (1, False)])
 def test_workers_without_a_secret_know_a_key_by_one_account(monkeypatch, workers: int, are_equal: bool) -> None:
     monkeypatch.setattr(worker_secret, "detect_process_count", lambda: workers)
-    one, other = (Provider(trust_keys=True).directory.lookup(b"key", "192.0.2.7").account for _ in range(2))
+    one, other = (
+        Provider(trust_keys=True).runtime.identity.directory.lookup(b"key", "192.0.2.7").account for _ in range(2)
+    )
     assert are_equal == (one == other)
 
 
 def test_workers_without_a_secret_hash_an_unknown_key_alike(monkeypatch) -> None:
     monkeypatch.setattr(worker_secret, "detect_process_count", lambda: 2)
-    assert 1 == len({Provider().directory.lookup(b"key", "192.0.2.7").key for _ in range(2)})
+    assert 1 == len({Provider().runtime.identity.directory.lookup(b"key", "192.0.2.7").key for _ in range(2)})
 
 
 @pytest.mark.parametrize("options", [{}, {"namespace": "shop"}, {"state_dir": "my state"}], ids=str)
@@ -187,12 +189,12 @@ def test_the_commands_reach_an_app_through_redis(store_server) -> None:
     where = ("--redis-url", store_server.url, "--namespace", namespace)
     for command in ("pause acme", "limit ben --rps 5", "limit ben --weight 2"):
         assert 0 == run(*command.split(), *where)[0]
-    app.controls.send_changes()
+    app.runtime.redis.sync_changes()
     assert ({"id:acme"}, {"ben": "rps = 5, weight = 2"}) == changes_of(app)
 
     for command in ("resume acme", "limit ben --undo"):
         assert 0 == run(*command.split(), *where)[0]
-    app.controls.send_changes()
+    app.runtime.redis.sync_changes()
     assert (set(), {}) == changes_of(app)
 
 

@@ -43,8 +43,8 @@ def test_limits_stay_shared(own_server, customer, shared_queue):
 
     with closing(provider), ThreadPoolExecutor(9) as threads:
         list(threads.map(get, ["first", "second", "other"] * 10))
-        synced = provider.sync_thread.state.exchanges
-        until(lambda: provider.sync_thread.state.exchanges >= synced + 2)
+        synced = provider.runtime.redis.thread.state.exchanges
+        until(lambda: provider.runtime.redis.thread.state.exchanges >= synced + 2)
     assert ({"200 OK"}, []) == (statuses, [event for event in events if isinstance(event, SharingLost)])
 
 

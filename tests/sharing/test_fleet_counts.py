@@ -18,7 +18,7 @@ EXPORTS = 2  # in each of them
 
 
 def running_in_all(queue):
-    floods = protection_of(queue.provider.gate.scheduler.pools["default"]).floods
+    floods = protection_of(queue.provider.runtime.gate.scheduler.pools["default"]).floods
     return round(sum(count.running for count in tuple(floods.census.counts.values())))
 
 

@@ -106,21 +106,23 @@ def providers() -> Iterator[list[Provider]]:
 
 def send(provider: Provider, requests: int):
     scope = {"type": "http", "headers": [(b"x-api-key", RAW_KEY.encode())], "client": ("10.0.0.1", 1)}
-    caller = provider.directory.lookup(*provider.directory.key_and_address(scope))
+    caller = provider.runtime.identity.directory.lookup(*provider.runtime.identity.directory.key_and_address(scope))
     for _ in range(requests):
-        provider.gate.acquire(provider.gate.clock(), caller, provider.policies["GET", "/export"])
+        provider.runtime.gate.acquire(
+            provider.runtime.gate.clock(), caller, provider.runtime.current.policies["GET", "/export"]
+        )
     return caller
 
 
 def status_of(provider: Provider, process: str) -> bytes:
-    monitor = provider.monitor
+    monitor = provider.runtime.monitor
     for _ in range(5):
-        provider.gate.clock.advance(1.0)
+        provider.runtime.gate.clock.advance(1.0)
         monitor.take_sample()
-    state = ProcessState(provider.gate.scheduler, process=process, totals={})
-    now = provider.gate.clock()
+    state = ProcessState(provider.runtime.gate.scheduler, process=process, totals={})
+    now = provider.runtime.gate.clock()
     return encode_status(
-        state, provider.gate.scheduler, at=0.0, now=now, findings=monitor.findings, figures=monitor.figures()
+        state, provider.runtime.gate.scheduler, at=0.0, now=now, findings=monitor.findings, figures=monitor.figures()
     )
 
 
@@ -129,8 +131,8 @@ def test_requests_that_wait_under_the_address_count_for_the_customer(providers: 
     new, old = providers
     hashed = send(new, 30).key
     if is_known:
-        old.directory.remember_id(Customer("acme"))
-        old.directory.key_owners.record_owner(hashed, "id:acme", time.monotonic())
+        old.runtime.identity.directory.remember_id(Customer("acme"))
+        old.runtime.identity.directory.key_owners.record_owner(hashed, "id:acme", time.monotonic())
         send(old, 1)
 
     texts = {"new": status_of(new, "new"), "old": status_of(old, "old")}

@@ -56,7 +56,7 @@ CONTENT = json.dumps(STORED).encode()
 
 
 def rules_of(provider):
-    return protection_of(provider.gate.scheduler.pools["default"])
+    return protection_of(provider.runtime.gate.scheduler.pools["default"])
 
 
 def test_a_worker_passes_on_what_it_has_inherited_but_no_flood_that_it_has_not_seen():
@@ -204,7 +204,7 @@ def test_what_a_worker_has_learnt_replaces_a_damaged_key_and_reaches_another_mac
 def test_a_worker_whose_first_request_comes_late_reads_again(fleet, monkeypatch):
     monkeypatch.setattr("ezthrottle_provider.inbound.concurrency.flood_memories._FLOODED_EVERY_S", 0.0)
     with fleet.worker("new") as new:
-        new.sync_thread.wait_for_first_poll()
+        new.runtime.redis.thread.wait_for_first_poll()
         fleet.redis.set(fleet.key, CONTENT, ex=299)
         get(new)
         until(lambda: FLOODER in rules_of(new).floods.flooders)

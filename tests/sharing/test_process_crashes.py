@@ -126,7 +126,7 @@ def test_fork_during_a_sync_does_not_deadlock_the_child(server: OwnServer) -> No
 
     def hold() -> None:
         while not stop.is_set():
-            with provider.gate.lock:
+            with provider.runtime.gate.lock:
                 time.sleep(0.001)
 
     holder = threading.Thread(target=hold)
@@ -137,7 +137,7 @@ def test_fork_during_a_sync_does_not_deadlock_the_child(server: OwnServer) -> No
                 warnings.simplefilter("ignore", DeprecationWarning)  # Python warns where there are threads
                 child = os.fork()
             if not child:
-                provider.gate.poll()  # would wait forever for a lock whose owner is gone
+                provider.runtime.gate.poll()  # would wait forever for a lock whose owner is gone
                 os._exit(0)
             deadline = time.monotonic() + 60.0
             while not (ended := os.waitpid(child, os.WNOHANG))[0]:
@@ -164,7 +164,7 @@ from ezthrottle_provider.scheduling import Caller, State, Limits
 from testsupport.sharing.apps import options_of
 
 provider = Provider(**options_of(sys.argv[1], namespace=sys.argv[2]), max_concurrent_total=2)
-gate, policy = provider.gate, provider.policies["GET", "/"]
+gate, policy = provider.runtime.gate, provider.runtime.current.policies["GET", "/"]
 caller = Caller("acme", "key", True, Limits())
 running, most, served = 0, 0, 0
 
@@ -172,7 +172,7 @@ def ask():
     global running, most, served
     for _ in range(5):
         ticket = gate.acquire(gate.clock(), caller, policy)
-        provider.sync_thread.wake()
+        provider.runtime.redis.thread.wake()
         if ticket.state is State.WAITING:
             gate.wait_blocking(ticket)
         running, most, served = running + 1, max(most, running + 1), served + (ticket.state is State.GRANTED)
@@ -186,7 +186,7 @@ for thread in threads:
 for thread in threads:
     thread.join()
 provider.close()
-print(served, most, provider.sync_thread.state.alone)
+print(served, most, provider.runtime.redis.thread.state.alone)
 """
 
 
@@ -240,9 +240,9 @@ def test_close_releases_leases_reports_charges_and_ends_its_thread(server: OwnSe
         **options_of(with_long_timeouts(server.url), namespace=NAMESPACE)
     )  # customer 0 is nobody else's
     asyncio.run(request_once(provider))
-    until(lambda: provider.sync_thread.state.processes)
+    until(lambda: provider.runtime.redis.thread.state.processes)
     asyncio.run(request_once(provider))
-    [(_, flow)] = provider.gate.scheduler.customers()
+    [(_, flow)] = provider.runtime.gate.scheduler.customers()
     assert flow.virtual_service > 0.0
     provider.close()
     assert {} == leases_by_process(server, NAMESPACE, 0), "others need not wait until they end"
@@ -289,7 +289,7 @@ def test_interpreter_exits_with_an_unclosed_provider(server: OwnServer, redis_is
 def test_forked_child_uses_updated_limits(server: OwnServer) -> None:
     provider = Provider(**options_of(server.url, namespace=server.fresh_namespace()), max_concurrent_total=8)
     provider.update(max_concurrent_total=3)
-    sync_thread = provider.sync_thread
+    sync_thread = provider.runtime.redis.thread
     assert sync_thread is not None
     sync_thread.before_fork()
     sync_thread.after_fork_in_child()

@@ -102,5 +102,5 @@ def test_off_reaches_only_the_app_with_that_database(way, state_dir, free_port):
         with closing(start(1)) as later_staging, closing(start(0)) as later_production:
             apps = (staging, later_staging, production, later_production)
             for app in apps:
-                app.controls.read_switch()
-            assert [True, True, False, False] == [app.is_off for app in apps]
+                app.runtime.controls.switch.read()
+            assert [True, True, False, False] == [app.runtime.current.is_off for app in apps]

@@ -65,7 +65,7 @@ WORKER = """
     async def main():
         queue = ASGIFairQueue(app, provider=provider)
         await request(queue, "/start")
-        while url and not provider.sync_thread.state.exchanges:
+        while url and not provider.runtime.redis.thread.state.exchanges:
             await asyncio.sleep(0.01)
         print(flush=True)
         for line in sys.stdin:

@@ -44,7 +44,7 @@ class Worker:
 
     def __init__(self, provider):
         self.provider = provider
-        self.thread = provider.sync_thread
+        self.thread = provider.runtime.redis.thread
         self._queue = WSGIFairQueue(self._app, provider=provider)
 
     def _app(self, environ, start_response):
@@ -121,17 +121,17 @@ def test_sleeper_states_what_is_left_after_another_process_has_come_and_gone(sle
 def test_sleeper_is_woken_by_operators_and_readers_and_counts_as_alive(sleeper, start):
     script = start("script")
     script.pause("ip:192.0.2.1")
-    until(lambda: sleeper.provider.paused, within_s=10.0)
+    until(lambda: sleeper.provider.runtime.current.paused, within_s=10.0)
 
     until(lambda: sleeper.is_asleep)
     script.off()
-    until(lambda: sleeper.provider.is_off, within_s=10.0)
+    until(lambda: sleeper.provider.runtime.current.is_off, within_s=10.0)
 
     until(lambda: sleeper.is_asleep)
     other = Worker(start("other"))
     other.get()
     until(lambda: 2 == other.thread.state.processes)
-    assert ["sharing"] * 2 == [row.state for row in script.read_cluster_status().processes]
+    assert ["sharing"] * 2 == [row.state for row in script.runtime.redis.member.read_overview().processes]
 
 
 @pytest.mark.slow
@@ -154,7 +154,7 @@ def test_sleeper_finds_unannounced_changes_and_rejoins_after_a_flush(start, own_
 
     # This is what a Redis user does that may not publish.
     own_server.ask("HSET", CHANGES, "pause/id:acme", "1 1", "revision", "1")
-    until(lambda: {"id:acme"} == worker.provider.paused)
+    until(lambda: {"id:acme"} == worker.provider.runtime.current.paused)
 
     own_server.ask("FLUSHALL")
     until(lambda: own_server.ask("HEXISTS", "ez:{default/default}:processes", worker.thread.state.process))
@@ -165,7 +165,7 @@ def test_status_leaves_out_a_sleeper_that_does_not_wake_up(sleeper, start, monke
     monkeypatch.setattr("ezthrottle_provider.sharing.cluster_status._DETAILS_TIMEOUT_S", 0.3)
     with monkeypatch.context() as patch:
         patch.setattr(Sleep, "wake", lambda self: None)
-        assert () == start("script").read_cluster_status().processes
+        assert () == start("script").runtime.redis.member.read_overview().processes
 
 
 @pytest.mark.slow

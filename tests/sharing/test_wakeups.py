@@ -8,8 +8,9 @@ from contextlib import ExitStack, closing
 import pytest
 
 from ezthrottle_provider import Provider
-from ezthrottle_provider.inbound import worker_thread
-from ezthrottle_provider.inbound.worker_thread import NextStep, WorkerThread
+from ezthrottle_provider.inbound.controls import worker_thread
+from ezthrottle_provider.inbound.controls.worker_thread import NextStep, WorkerThread
+from ezthrottle_provider.inbound.provider_source import source_of
 from ezthrottle_provider.page.workers_source import WorkersSource
 from ezthrottle_provider.sharing import customer_lookup
 from ezthrottle_provider.sharing.local_app import LocalApp
@@ -41,13 +42,15 @@ def test_a_wakeup_reaches_all_who_listen_and_nobody_who_comes_later(listen, tmp_
 
 
 def open_dashboard(provider):
-    WorkersSource(provider.page_source(), state_dir=provider.config.state_dir, app="shop", workers=lambda: 1).view()
+    WorkersSource(
+        source_of(provider.runtime), state_dir=provider.config.state_dir, app="shop", workers=lambda: 1
+    ).view()
 
 
 CHANGES = {
     "pause": lambda provider: provider.pause("acme"),
-    "limit": lambda provider: provider.controls.limit("acme", {"rps": 1}),
-    "off": lambda provider: provider.controls.switch(is_off=True),
+    "limit": lambda provider: provider.runtime.controls.overrides.limit("acme", {"rps": 1}),
+    "off": lambda provider: provider.runtime.controls.switch.set(is_off=True),
     "lookup": lambda provider: customer_lookup.ask_workers(LocalApp(provider.config).own(), "id:acme"),
     "dashboard": open_dashboard,
 }

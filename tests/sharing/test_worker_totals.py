@@ -36,8 +36,8 @@ def test_any_worker_reports_all_of_its_namespace_and_counts_outlive_a_worker(tmp
         simulation.service = lambda route, running: 60.0
         simulation.client("anna", pause_s=0.0, connections=3)
         simulation.run(seconds)
-    simulations[0].provider.reporter.report(SharingResumed(at=0.0, away_s=1.0, processes=2))
-    simulations[1].provider.reporter.report(SharingLost(at=0.0, reason="timeout", processes=2))
+    simulations[0].provider.runtime.reporter.report(SharingResumed(at=0.0, away_s=1.0, processes=2))
+    simulations[1].provider.runtime.reporter.report(SharingLost(at=0.0, reason="timeout", processes=2))
     expected = {"slots": 2, "waiting": 4, "oldest_wait_seconds": 5, "sharing": 0, "sharing_processes": 2}
     until(lambda: expected.items() <= values_of(apps[0]).items())
     assert expected.items() <= values_of(apps[1]).items()

@@ -21,7 +21,7 @@ from fastapi import FastAPI
 from fastapi.testclient import TestClient
 
 from ezthrottle_provider import Customer
-from ezthrottle_provider.inbound.provider import LIVE_PROVIDERS
+from ezthrottle_provider.inbound.runtime import LIVE_RUNTIMES
 from ezthrottle_provider.metrics import MetricsApp
 from ezthrottle_provider.monitor import background
 from ezthrottle_provider.testing import isolated_providers
@@ -79,7 +79,7 @@ def leftovers():
     # Only a loop itself can stop watching a connection that has been shut down.
     LOOP.run_until_complete(asyncio.sleep(0))
     threads = [thread.name for thread in threading.enumerate() if thread.name.startswith("ezthrottle")]
-    return len(LIVE_PROVIDERS), threads, psutil.Process().num_fds()
+    return len(LIVE_RUNTIMES), threads, psutil.Process().num_fds()
 
 
 def main(options, block):

@@ -27,7 +27,7 @@ import gc, json, sys, psutil
 from contextlib import nullcontext
 from werkzeug.test import Client
 from ezthrottle_provider import Customer, WSGIFairQueue
-from ezthrottle_provider.inbound.provider import LIVE_PROVIDERS
+from ezthrottle_provider.inbound.runtime import LIVE_RUNTIMES
 from ezthrottle_provider.testing import isolated_providers
 
 def app(environ, start_response):
@@ -41,7 +41,7 @@ for _ in range(int(sys.argv[3])):
         queue = WSGIFairQueue(app, resolve=Customer, **json.loads(sys.argv[1]))
         Client(queue).get("/x", headers={"x-api-key": "anna"}, buffered=True)
     most_files = max(most_files, psutil.Process().num_fds())
-    most_providers = max(most_providers, len(LIVE_PROVIDERS))
+    most_providers = max(most_providers, len(LIVE_RUNTIMES))
 del queue
 print(json.dumps([most_files, most_providers]))
 gc.collect()

@@ -48,8 +48,8 @@ _, get_learned = create(namespace=provider.config.namespace + "-learned")
 pytestmark = pytest.mark.parametrize("run", range(3))
 
 def test_everything(run):
-    config = provider.config
-    assert (7, {}, frozenset(), False) == (config.max_queue, config.customers, provider.paused, provider.is_off)
+    config, current = provider.config, provider.runtime.current
+    assert (7, {}, frozenset(), False) == (config.max_queue, config.customers, current.paused, current.is_off)
     assert [(2, 0)] == [(quota.amount, quota.used) for quota in provider.usage("acme")]
     OWNERS.update(key=Customer("acme"), moved=Customer(f"owner-{run}"), slow=Customer("slow", tier="slow"))
     assert ["id:acme", 429, "id:acme", 429] == [get("/export"), get("/export"), get(), get()]
@@ -67,7 +67,7 @@ def test_learned_keys(run):
 
 def test_dropped_provider(run):
     dropped = Provider(namespace=provider.config.namespace + "-dropped")
-    assert not dropped.is_off
+    assert not dropped.runtime.current.is_off
     dropped.off()
     del dropped
     gc.collect()
@@ -77,7 +77,7 @@ DISABLED_APPS = """
 import json, sys, django, flask, starlette.applications, starlette.responses, starlette.routing, starlette.testclient
 from django.conf import settings
 from ezthrottle_provider import set_cost, set_customer, take_quota
-from ezthrottle_provider.inbound.provider import LIVE_PROVIDERS
+from ezthrottle_provider.inbound.runtime import LIVE_RUNTIMES
 from flask_ezthrottle import FairQueue
 from starlette_ezthrottle import FairQueueMiddleware
 
@@ -110,10 +110,10 @@ django.core.management.call_command("check")
 with starlette.testclient.TestClient(asgi) as client:
     for one in (client, wsgi.test_client(), django.test.Client()) * 2:
         assert 200 == one.get("/").status_code
-for provider in LIVE_PROVIDERS:
-    provider.usage("acme")
-    provider.pause("acme")
-    provider.reset_quotas()
+for runtime in LIVE_RUNTIMES:
+    runtime.billing().usage("acme")
+    runtime.controls.overrides.pause("acme", paused=True)
+    runtime.accounting.reset_quotas()
 assert "redis" not in sys.modules
 """
 
@@ -191,11 +191,11 @@ def test_a_provider_begins_to_share_when_it_is_enabled(store_server):
     options = {"redis_url": store_server.url, "namespace": store_server.fresh_namespace(), "secret": "s" * 32}
     with closing(Provider(enabled=False, **options)) as late, closing(Provider(**options)) as script:
         script.pause("acme")
-        late.start_blocking()
+        late.runtime.lifecycle.start_blocking()
         assert late.sharing() is None
 
         late.update(enabled=True)
-        until(lambda: {"id:acme"} == late.paused)
+        until(lambda: {"id:acme"} == late.runtime.current.paused)
 
 
 def test_a_provider_with_redis_cannot_be_enabled_without_a_secret(store_server):
@@ -204,4 +204,4 @@ def test_a_provider_with_redis_cannot_be_enabled_without_a_secret(store_server):
             provider = Provider(enabled=False, **options)
             with pytest.raises(ConfigError, match="needs a secret"):
                 provider.update(enabled=True)
-            assert not provider.enabled
+            assert not provider.runtime.current.enabled

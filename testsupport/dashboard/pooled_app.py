@@ -6,6 +6,7 @@ import asyncio
 from typing import Any, Self
 
 from ezthrottle_provider import ASGIFairQueue, FairSemaphore, set_customer
+from ezthrottle_provider.inbound.provider_source import source_of
 from ezthrottle_provider.page.local_source import View
 from ezthrottle_provider.testing import FakeClock
 from testsupport.inbound.asgi_calls import Exchange, hello, turns
@@ -42,7 +43,7 @@ class PooledApp:
 
     def view_after(self, seconds: int) -> View:
         """Return what the dashboard shows after this many samples."""
-        source = self.provider.page_source()
+        source = source_of(self.provider.runtime)
         for _ in range(seconds):
             source.view()
             self.clock.advance(1.0)

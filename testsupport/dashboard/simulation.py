@@ -43,7 +43,7 @@ class MonitorSimulation:
 
     @property
     def findings(self) -> tuple[Finding, ...]:
-        return self.provider.monitor.findings
+        return self.provider.runtime.monitor.findings
 
     def run(self, seconds: float) -> None:
         until = self.clock() + seconds
@@ -76,7 +76,7 @@ class MonitorSimulation:
         heappush(self._events, (self.clock() + seconds, next(self._order), event))
 
     def _tick(self) -> None:
-        self.provider.gate.tick()
+        self.provider.runtime.gate.tick()
         self._later(TICK_S, self._tick)
 
     def _call(self, caller: Caller, route: str, pause_s: float) -> None:
@@ -88,21 +88,24 @@ class MonitorSimulation:
         def again() -> None:
             self._call(caller, route, pause_s)
 
-        policy = provider.policies["GET", route, ""]
+        policy = provider.runtime.current.policies["GET", route, ""]
         scope = {"method": "POST", "headers": []}
-        rejection = limit_checks.check_pause(provider, caller, policy) or Meter(provider, scope, policy, caller).check()
+        rejection = (
+            limit_checks.check_pause(provider.runtime, caller, policy)
+            or Meter(provider.runtime, scope, policy, caller).check()
+        )
         if rejection is not None:
             self._later(max(0.2, again_s), again)
             return
-        ticket = provider.gate.acquire(self.clock(), caller, policy)
+        ticket = provider.runtime.gate.acquire(self.clock(), caller, policy)
 
         def settled() -> bool:
             if ticket.state is State.GRANTED:
-                ticket.context.charges = charges = provider.quotas.find(caller, policy.quota, policy)
-                run_blocking(provider.quotas.charge(charges, Patience()))
+                ticket.context.charges = charges = provider.runtime.accounting.quotas.find(caller, policy.quota, policy)
+                run_blocking(provider.runtime.accounting.quotas.charge(charges, Patience()))
                 self._serve(ticket, route, lambda: self._later(again_s, again))
             else:
-                limit_checks.reject_queued(provider, ticket)
+                limit_checks.reject_queued(provider.runtime, ticket)
                 self._later(max(0.2, again_s), again)
             return True
 
@@ -118,8 +121,8 @@ class MonitorSimulation:
             self._running -= 1
             ticket.waker = None
             if (status := self.status(route, ticket.caller.key)) >= 400:
-                self.provider.monitor.counts.record_error_response(ticket, status)
-            self.provider.gate.release(ticket)
+                self.provider.runtime.monitor.counts.record_error_response(ticket, status)
+            self.provider.runtime.gate.release(ticket)
             then()
 
         self._later(self.service(route, self._running) * self.random.uniform(0.8, 1.2), end)

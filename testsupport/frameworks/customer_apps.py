@@ -72,7 +72,7 @@ class Worker:
 
     def control(self, action: str, account: str) -> bytes:
         if action == "start":
-            self.provider.start_blocking()
+            self.provider.runtime.lifecycle.start_blocking()
         elif action == "release":
             self.released.set()
         elif action == "close":

@@ -34,7 +34,7 @@ from ezthrottle_provider import (
     set_customer,
     take_quota,
 )
-from ezthrottle_provider.inbound.provider import LIVE_PROVIDERS
+from ezthrottle_provider.inbound.runtime import LIVE_RUNTIMES
 from ezthrottle_provider.inbound.wiring import checks, missing_middleware
 from ezthrottle_provider.testing import FakeClock
 
@@ -249,9 +249,9 @@ def log_of(framework, setup):
     for _ in range(3):
         for request in setup.requests:
             statuses.add(send(port, *request))
-        for one in tuple(LIVE_PROVIDERS):
+        for one in tuple(LIVE_RUNTIMES):
             # A response is sent before its request has ended.
-            while one.snapshot().pools[0].in_flight:
+            while one.gate.scheduler.pools["default"].in_flight:
                 time.sleep(0.001)
             if one.started:
                 one.gate.tick()

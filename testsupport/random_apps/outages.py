@@ -67,7 +67,7 @@ class _Trial:
         outage = self._outage
         self._clock = asyncio.get_running_loop().time
         self._queue = ASGIFairQueue(self._serve, clock=self._clock, **options)
-        self._queue.provider.cpu_s = lambda: nan
+        self._queue.provider.runtime.cpu_s = lambda: nan
 
         pool = open_pool("SQLAlchemy", "", POOL_SIZE, outage.pool_timeout_s)
         async with pool as self._pool, asyncio.TaskGroup() as self._tasks:

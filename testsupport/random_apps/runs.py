@@ -181,7 +181,7 @@ class _Site:
         trust_keys = self.app.naming == "trusted keys"
         queue = ASGIFairQueue(self._serve, clock=self._loop.time, trust_keys=trust_keys, **self._options)
         # The real CPU time says nothing about a virtual second.
-        queue.provider.cpu_s = lambda: nan
+        queue.provider.runtime.cpu_s = lambda: nan
         stack.callback(queue.provider.close)
         return queue
 

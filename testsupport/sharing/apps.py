@@ -88,8 +88,8 @@ class Api:
         os.write(self._pipe, RECORD.pack(what, self._worker, customer, request, now, int(waited_s * 1e6)))
 
     def _state(self):
-        scheduler = self._provider.gate.scheduler
-        sync_thread = self._provider.sync_thread
+        scheduler = self._provider.runtime.gate.scheduler
+        sync_thread = self._provider.runtime.redis.thread
         state = {
             "in_flight": sum(pool.in_flight for pool in scheduler.pools.values()),
             "waiting": scheduler.backlog.count,

@@ -44,7 +44,7 @@ class SimulatedRedis:
 
     def join(self, provider):
         name = f"worker-{next(self._numbers)}"
-        self._members[name] = _Member(self, provider.gate, name)
+        self._members[name] = _Member(self, provider.runtime.gate, name)
 
     def take_load(self):
         """Return the calls and the server's CPU time since the last time."""

@@ -47,28 +47,29 @@ class Process:
     def __init__(self, server: RedisServer, namespace: str, **options: Any) -> None:
         plain = {"redis_url": server.url, "max_concurrent": 4, "tiers": TIERS, "resolve": _customer}
         self.provider = Provider(secret=SECRET, namespace=namespace, **(plain | options))
-        sync_thread = self.provider.sync_thread
+        sync_thread = self.provider.runtime.redis.thread
         assert sync_thread is not None
         self.state = sync_thread.state
         self.name = self.state.process
 
     def request(self, key: str, *, stay: bool = True) -> None:
         provider = self.provider
-        gate = self.provider.gate
+        gate = self.provider.runtime.gate
         scope = {"type": "http", "headers": [(b"x-api-key", key.encode())], "client": ("10.1.1.1", 1)}
-        caller = asyncio.run(provider.resolve(scope))
-        policy = provider.policies["GET", "/"]
-        ticket = provider.submit(gate.clock(), caller, policy, scope)
-        if ticket.state is State.GRANTED and provider.asks_ledger(ticket):
+        quotas = provider.runtime.accounting.quotas
+        caller = asyncio.run(provider.runtime.identity.resolve(scope))
+        policy = provider.runtime.current.policies["GET", "/"]
+        ticket = provider.runtime.queueing.submit(gate.clock(), caller, policy, scope)
+        if ticket.state is State.GRANTED and provider.runtime.queueing.asks_ledger(ticket):
             plan = PlanEntry(gate, ticket)
-            plan.note_outcome(run_blocking(provider.quotas.ledger.apply(Step((), claim=plan.claim()), Patience())))
-        assert not run_blocking(provider.quotas.charge(provider.quotas.find(caller, None, policy), Patience())).wait_s
+            plan.note_outcome(run_blocking(quotas.ledger.apply(Step((), claim=plan.claim()), Patience())))
+        assert not run_blocking(quotas.charge(quotas.find(caller, None, policy), Patience())).wait_s
         if not stay:
             gate.release(ticket)
 
     def __enter__(self) -> Process:
-        assert self.provider.sync_thread is not None
-        self.provider.sync_thread.wake()
+        assert self.provider.runtime.redis.thread is not None
+        self.provider.runtime.redis.thread.wake()
         return self
 
     def __exit__(self, *details: object) -> None:

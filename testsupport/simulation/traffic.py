@@ -104,10 +104,10 @@ class Process(model.Process):
         self._cpu_s = self._counted_at = 0.0
         self.accusations = []  # the events in its log that name a customer as a culprit
         if self.provider is not None:
-            self.provider.reporter._log = partial(self._log, self.provider.reporter._log)
-            self.provider.cpu_s = self._cpu_time
+            self.provider.runtime.reporter._log = partial(self._log, self.provider.runtime.reporter._log)
+            self.provider.runtime.cpu_s = self._cpu_time
             if not self.is_monitored:
-                self.provider.monitor.on_tick = lambda now: None
+                self.provider.runtime.monitor.on_tick = lambda now: None
 
     def _log(self, log, event):
         log(event)
@@ -120,7 +120,7 @@ class Process(model.Process):
             self._handle(request)
             return
         if admission is not None and admission.ticket is not None:
-            admission.upload = Transfer(admission.provider.transfers, admission.ticket, is_upload=True)
+            admission.upload = Transfer(admission.runtime.transfers, admission.ticket, is_upload=True)
             admission.upload.begin()
         self.loop.at(self.loop.now + request.sent.upload_s, self._read, request)
 
@@ -145,13 +145,13 @@ class Process(model.Process):
     def _execute(self, request):
         if self.has_statements and request.sent.work_s:
             time = self._statements[request] = StatementTime()
-            self.provider.note_statement(request.admission.ticket, time)
-            time.begin(self.provider.gate.clock())
+            self.provider.runtime.app_pools.note_statement(request.admission.ticket, time)
+            time.begin(self.provider.runtime.gate.clock())
         super()._work(request)
 
     def _end_statement(self, request):
         if request in self._statements:
-            self._statements.pop(request).end(self.provider.gate.clock())
+            self._statements.pop(request).end(self.provider.runtime.gate.clock())
 
     def send_first_byte(self, request):
         if request.admission is not None:
@@ -443,15 +443,15 @@ class Simulation(simulation.Simulation):
             return
         process.has_statements = self._has_statements
         if self._redis is not None:
-            process.provider.hosting.count_processes = lambda: 1
+            process.provider.runtime.hosting.count_processes = lambda: 1
             self._redis.join(process.provider)
         else:
             workers = len(self._processes)
-            process.provider.windows.neighbours = Neighbours(self._shared_memory, row=number, workers=workers)
+            process.provider.runtime.windows.neighbours = Neighbours(self._shared_memory, row=number, workers=workers)
 
     def _set_wall_clocks(self) -> None:
         for provider in self.providers:
-            for pool in provider.gate.scheduler.pools.values():
+            for pool in provider.runtime.gate.scheduler.pools.values():
                 if protection_of(pool).adaptive is not None:
                     protection_of(pool).adaptive.epoch_s = self._phase_s
 

@@ -9,7 +9,7 @@ from typing import Final
 
 from ezthrottle_provider.gateway.forwarding import GatewayError
 from ezthrottle_provider.inbound.middleware.asgi import App
-from ezthrottle_provider.inbound.provider import Provider
+from ezthrottle_provider.inbound.runtime import Runtime
 from ezthrottle_provider.inbound.scope import COST, Message, Receive, Scope, Send, ticket_of
 
 from .model_call import MODEL_CALL, BodyMemory, ModelCall
@@ -26,9 +26,9 @@ _INVALID_REQUEST: Final = (400, 422)
 class TokenMeter:
     """ASGI middleware between the queue and the proxy. ``is_ollama`` tells whether the upstreams are Ollama."""
 
-    def __init__(self, app: App, provider: Provider, *, is_ollama: Callable[[], bool] = lambda: False) -> None:
+    def __init__(self, app: App, runtime: Runtime, *, is_ollama: Callable[[], bool] = lambda: False) -> None:
         self._app = app
-        self._provider = provider
+        self._runtime = runtime
         self._is_ollama = is_ollama
         self._memory = BodyMemory()  # of the requests that have a slot
         self._record_of: Callable[[str], ModelRecord] = lru_cache(_MAX_MODELS)(lambda model: ModelRecord())
@@ -132,8 +132,8 @@ class TokenMeter:
             await send({"type": "http.response.body", "body": rest, "more_body": True})
 
     def _charge(self, scope: Scope, tokens: int) -> None:
-        quotas = self._provider.require_quotas()
-        if quotas.has_unit("tokens") or self._provider.config.cost == "tokens":
+        quotas = self._runtime.accounting.require_quotas()
+        if quotas.has_unit("tokens") or self._runtime.current.config.cost == "tokens":
             # Each part of a list of prompts adds to the cost of the request.
             earlier = scope.get(COST, {}).get("tokens", 0)
             scope[COST] = {"tokens": earlier + tokens}

@@ -16,7 +16,7 @@ from typing import Final, Self
 
 from ezthrottle_provider.inbound.middleware.admission import RUNNING_REQUEST, Admission
 from ezthrottle_provider.inbound.middleware.wait_reports import note_waits
-from ezthrottle_provider.inbound.provider import Provider
+from ezthrottle_provider.inbound.runtime import Runtime
 from ezthrottle_provider.loops import Signal, is_in_loop, running_loop
 from ezthrottle_provider.monitor.app_pools import describe_app_pool
 from ezthrottle_provider.scheduling import Ticket
@@ -97,20 +97,20 @@ class CheckoutWait:
         if request is None or not claim.is_limited or not claim.is_waiting:
             return self
 
-        provider = request.provider
-        self._pool.state.order.unverified_share = provider.config.unverified_share
+        runtime = request.runtime
+        self._pool.state.order.unverified_share = runtime.current.config.unverified_share
         # The request that has made a nested call may hold a connection, and waits for this one.
-        if provider.is_nested_call(request.scope):
+        if runtime.identity.is_nested_call(request.scope):
             self._pool.hurry(claim)
         elif request.ticket is not None:
             self._ticket = request.ticket
-            provider.note_app_pool_wait(request.ticket)
+            runtime.app_pools.note_app_pool_wait(request.ticket)
         return self
 
     def __exit__(self, *details: object) -> None:
         self._claim.wake = None
         if self._request is not None and self._ticket is not None:
-            self._request.provider.note_app_pool_pass(self._ticket)
+            self._request.runtime.app_pools.note_app_pool_pass(self._ticket)
         if self._request is not None:
             self._record(self._request)
 
@@ -142,18 +142,18 @@ class CheckoutWait:
 
 
 def _review(pool: AppPool) -> None:
-    provider: Provider | None = pool.provider()
-    if provider is None or not takes_turns(provider):
+    runtime: Runtime | None = pool.runtime()
+    if runtime is None or not takes_turns(runtime):
         pool.open_reserve()
     else:
         pool.review()
-    if provider is None:
+    if runtime is None:
         return
 
     # While all threads of a server wait here, no request ends that would make the gate tick.
-    provider.gate.tick_from_thread()
+    runtime.gate.tick_from_thread()
     now = pool.clock()
     if now - pool.reported_at >= _REPORT_EVERY_S and pool.longest_wait_s() >= _REPORT_AFTER_S:
         pool.reported_at = now
-        snapshot = snapshot_of_pool(pool, provider.directory.reclassify)
-        provider.reporter.hint("W056", describe_app_pool(snapshot, provider.name_of))
+        snapshot = snapshot_of_pool(pool, runtime.identity.directory.reclassify)
+        runtime.reporter.hint("W056", describe_app_pool(snapshot, runtime.identity.name_of))

@@ -11,7 +11,7 @@ from typing import Any
 from weakref import ref
 
 from ezthrottle_provider.inbound.middleware.admission import RUNNING_REQUEST, Admission
-from ezthrottle_provider.inbound.provider import Provider
+from ezthrottle_provider.inbound.runtime import Runtime
 from ezthrottle_provider.inbound.scope import CUSTOMER
 from ezthrottle_provider.scheduling import UNENFORCED_POOL, Caller
 from ezthrottle_provider.scheduling.callers import NO_KEY
@@ -58,17 +58,17 @@ def ask_for_place(pool: AppPool, *, joins_line: bool = False) -> PlaceClaim:
     return claim
 
 
-def takes_turns(provider: Provider) -> bool:
+def takes_turns(runtime: Runtime) -> bool:
     """Return whether customers take turns at the app's pools. Otherwise their places are only counted."""
-    return provider.enforce and not provider.is_off and provider.config.fair_pools
+    return runtime.current.enforce and not runtime.current.is_off and runtime.current.config.fair_pools
 
 
 def _claim_for(request: Admission, pool: AppPool) -> PlaceClaim:
-    provider = request.provider
-    if pool.provider() is not provider:
-        pool.provider = ref(provider)
-        pool.clock = provider.gate.clock
-        provider.pool_usage.add(pool)
+    runtime = request.runtime
+    if pool.runtime() is not runtime:
+        pool.runtime = ref(runtime)
+        pool.clock = runtime.gate.clock
+        runtime.app_pools.usage.add(pool)
 
     borrower: RequestBorrower | None = request.borrower
     if borrower is None:
@@ -76,30 +76,32 @@ def _claim_for(request: Admission, pool: AppPool) -> PlaceClaim:
     try:
         caller = _caller_of(request, borrower)
     except Exception as error:  # a bug in the limiter must never take the API down
-        provider.reporter.report_failure("identify", error)
+        runtime.reporter.report_failure("identify", error)
         caller = None
 
     # In a rollout, only its ticket shows whether a request is selected.
-    is_selected = request.policy.pool != UNENFORCED_POOL and (request.ticket is not None or provider.rollout is None)
-    is_limited = caller is not None and is_selected and takes_turns(provider)
-    if not provider.knows_app_pool and is_limited and request.ticket is not None and not pool.is_of_threads:
-        provider.note_app_pool(request.ticket)
+    is_selected = request.policy.pool != UNENFORCED_POOL and (
+        request.ticket is not None or runtime.current.rollout is None
+    )
+    is_limited = caller is not None and is_selected and takes_turns(runtime)
+    if not runtime.app_pools.has_app_pool and is_limited and request.ticket is not None and not pool.is_of_threads:
+        runtime.app_pools.note_app_pool(request.ticket)
 
     claim = PlaceClaim(borrower, caller, request.policy.route, is_limited)
-    if not provider.config.reserve:
+    if not runtime.current.config.reserve:
         claim.may_use_reserve = True
     return claim
 
 
 def _caller_of(request: Admission, borrower: RequestBorrower) -> Caller | None:
     """Return the customer that the app has named for a request, or else the one that it is presumed to be of."""
-    provider = request.provider
+    runtime = request.runtime
     ticket = request.ticket
     if ticket is None:
         if request.bypasses_queue():
             return None
         if borrower.caller is None:
-            borrower.caller = provider.directory.presumed_caller(request.scope)
+            borrower.caller = runtime.identity.directory.presumed_caller(request.scope)
         return borrower.caller
 
     if request.policy.spares_anonymous and request.is_exempt:
@@ -109,12 +111,12 @@ def _caller_of(request: Admission, borrower: RequestBorrower) -> Caller | None:
     reported = None if ticket.context.app_values is None else ticket.context.app_values.get(CUSTOMER)
     if reported is None and queued_as.key == NO_KEY:
         if borrower.caller is None:
-            borrower.caller = provider.directory.with_credential(queued_as, request.scope)
+            borrower.caller = runtime.identity.directory.with_credential(queued_as, request.scope)
         return borrower.caller
-    if reported is None or reported == queued_as.reported_customer or not provider.learns_customers:
+    if reported is None or reported == queued_as.reported_customer or not runtime.identity.learns_customers:
         return queued_as
     if reported is not borrower.reported:
-        named = provider.auto_identify.caller_of(reported, queued_as, request.scope)
+        named = runtime.auto_identify.caller_of(reported, queued_as, request.scope)
         borrower.caller = replace(named, key=(borrower.caller or queued_as).key)
         borrower.reported = reported
     return borrower.caller

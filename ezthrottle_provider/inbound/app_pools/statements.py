@@ -19,7 +19,7 @@ def timed[**P, T](execute: Callable[P, T]) -> Callable[P, T]:
         request = RUNNING_REQUEST.get()
         if request is None or (time := _time_of(request)) is None:
             return execute(*arguments, **options)
-        clock = request.provider.gate.clock
+        clock = request.runtime.gate.clock
         time.begin(clock())
         try:
             return execute(*arguments, **options)
@@ -37,7 +37,7 @@ def timed_async[**P, T](execute: Callable[P, Coroutine[Any, Any, T]]) -> Callabl
         request = RUNNING_REQUEST.get()
         if request is None or (time := _time_of(request)) is None:
             return await execute(*arguments, **options)
-        clock = request.provider.gate.clock
+        clock = request.runtime.gate.clock
         time.begin(clock())
         try:
             return await execute(*arguments, **options)
@@ -56,7 +56,7 @@ def _time_of(request: Admission) -> StatementTime | None:
     if time is None:
         time = ticket.statement_time = StatementTime()
         try:
-            request.provider.note_statement(ticket, time)
+            request.runtime.app_pools.note_statement(ticket, time)
         except Exception as error:  # a bug in the limiter must never take the API down
-            request.provider.reporter.report_failure("enter", error)
+            request.runtime.reporter.report_failure("enter", error)
     return time

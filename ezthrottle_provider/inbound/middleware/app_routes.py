@@ -13,9 +13,9 @@ from http import HTTPStatus
 from typing import Any, Final
 
 from ezthrottle_provider.inbound.app_layers import mounted_apps, pending_queues
-from ezthrottle_provider.inbound.provider import Provider
 from ezthrottle_provider.inbound.route_names import UNMATCHED
 from ezthrottle_provider.inbound.routes import Override, RoutePolicy, RouteQuota, cache_by_path
+from ezthrottle_provider.inbound.runtime import Runtime
 from ezthrottle_provider.inbound.scope import Scope
 from ezthrottle_provider.inbound.wiring.app_views import APPS, AppViews
 from ezthrottle_provider.inbound.wiring.missing_middleware import THIS_PROCESS
@@ -34,20 +34,20 @@ _WITHOUT_TEMPLATE: Final = MatchedRoute("")
 class AppRoutes:
     """The routes of an app. They are read on its first request, when it has them all.
 
-    A policy that depends only on the path is left in ``provider.policies``, under (method, path, prefix, this object).
+    A policy that depends only on the path is left in ``Current.policies``, under (method, path, prefix, this object).
     The middleware looks there first, so that a known path costs no call. A new config discards it with that table.
     """
 
-    def __init__(self, app: Any, provider: Provider) -> None:
+    def __init__(self, app: Any, runtime: Runtime) -> None:
         self._app = app
-        self.provider = provider
+        self.runtime = runtime
         self._router: Router | None = None
         self._is_read = False
         self._serves_unmatched = False
         self._endpoints: dict[tuple[str, str, str], MatchedRoute] = {}  # a cache of those with quotas
         self._outer_router: Any = None  # of the Starlette app in which this one is mounted
-        provider.check_namespace()
-        THIS_PROCESS.note_middleware(provider)
+        runtime.redis.check_namespace()
+        THIS_PROCESS.note_middleware(runtime)
         THIS_PROCESS.note_newest(self)
         APPS.add(self._list_views)
 
@@ -57,7 +57,7 @@ class AppRoutes:
         from .view_listing import views_of
 
         views = None if self._serves_unmatched else views_of(self._app)
-        own = AppViews(self.provider.config, views, has_only_known_middleware(self._app))
+        own = AppViews(self.runtime.current.config, views, has_only_known_middleware(self._app))
         others = pending_queues(mounted_apps(self._outer_router))
         return [own, *(AppViews(None, views_of(app)) for app, _ in others)]
 
@@ -69,7 +69,7 @@ class AppRoutes:
 
     def policy_of(self, scope: Scope) -> RoutePolicy:
         """Return the policy of a request's path, with the name and the quotas of its route."""
-        policies = self.provider.policies
+        policies = self.runtime.current.policies
         method = scope.get("method", "GET")
         path = scope["path"]
         prefix = scope.get("root_path", "")
@@ -95,7 +95,7 @@ class AppRoutes:
         """
         if status < HTTPStatus.MULTIPLE_CHOICES and not self._serves_unmatched:
             self._serves_unmatched = True
-            self.provider.policies.clear()
+            self.runtime.current.policies.clear()
 
     def _find(self, scope: Scope) -> MatchedRoute:
         try:
@@ -106,7 +106,7 @@ class AppRoutes:
                 return _WITHOUT_TEMPLATE
             endpoint = self._router.match(scope)
         except Exception as error:  # a bug in the limiter must never take the API down
-            self.provider.reporter.report_failure("enter", error)
+            self.runtime.reporter.report_failure("enter", error)
             return _WITHOUT_TEMPLATE
 
         if endpoint is not None:
@@ -118,7 +118,7 @@ class AppRoutes:
         try:
             router = router_of(self._app)
             # The app may have mounted others, or replaced its ``openapi``, since the middleware was created.
-            document_quotas(self._app, self.provider)
+            document_quotas(self._app, self.runtime)
         finally:
             # Routes that could not be listed once would fail again for each request.
             self._router = router

@@ -6,14 +6,14 @@ from contextlib import suppress
 from typing import Any
 
 from ezthrottle_provider.errors import CLIENT_CLOSED
-from ezthrottle_provider.inbound.provider import Provider
 from ezthrottle_provider.inbound.refusals import RENDER_REFUSAL, Refusal
+from ezthrottle_provider.inbound.runtime import Runtime
 from ezthrottle_provider.inbound.scope import Message, Receive, Scope, Send
 
 from .starlette_support import call_exception_handler, find_app
 
 
-async def reject(provider: Provider, inner: Any, scope: Scope, receive: Receive, send: Send, refusal: Refusal) -> None:
+async def reject(runtime: Runtime, inner: Any, scope: Scope, receive: Receive, send: Send, refusal: Refusal) -> None:
     """Send a refusal, rendered by the app's exception handler if it has one. ``inner`` is what the queue wraps."""
     app = find_app(inner) or find_app(scope.get("app"))
     response = None
@@ -22,7 +22,7 @@ async def reject(provider: Provider, inner: Any, scope: Scope, receive: Receive,
         if app is not None and refusal.reason:
             response = await call_exception_handler(app, scope, refusal)
     except Exception as error:  # raised by the user's handler; fall back to the default response
-        provider.reporter.report_failure("refusal", error)
+        runtime.reporter.report_failure("refusal", error)
 
     if response is None:
         await send_refusal(scope, send, refusal)

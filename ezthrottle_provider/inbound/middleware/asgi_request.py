@@ -9,10 +9,10 @@ from typing import Any, Final
 
 from ezthrottle_provider.inbound.concurrency.slow_clients import SMALL_BODY, Transfer
 from ezthrottle_provider.inbound.header_merging import merge_headers
-from ezthrottle_provider.inbound.provider import Provider
 from ezthrottle_provider.inbound.refusals import Refusal
 from ezthrottle_provider.inbound.route_names import UNMATCHED
 from ezthrottle_provider.inbound.routes import EXEMPT_POLICY
+from ezthrottle_provider.inbound.runtime import Runtime
 from ezthrottle_provider.inbound.scope import (
     ASGI_TICKET,
     COST,
@@ -51,21 +51,21 @@ class AsgiRequest(Admission):
     has_trailers: bool
 
     def __init__(
-        self, provider: Provider, app: Any, routes: AppRoutes, outer: Scope, receive: Receive, send: Send
+        self, runtime: Runtime, app: Any, routes: AppRoutes, outer: Scope, receive: Receive, send: Send
     ) -> None:
         try:
             if POLICY in outer:
                 policy = outer[POLICY]
             else:
                 key = (outer["method"], outer["path"], outer.get("root_path", ""), routes)
-                policy = provider.policies.get(key) or routes.policy_of(outer)
+                policy = runtime.current.policies.get(key) or routes.policy_of(outer)
         except Exception as error:  # a bug in the limiter must never take the API down: skip the queue
-            provider.reporter.report_failure("enter", error)
+            runtime.reporter.report_failure("enter", error)
             policy = EXEMPT_POLICY
 
         # The app gets a copy: an outer middleware may retry with the original scope, and a ticket left in it would let
         # the retry skip the queue. A scope is a dict, and ``copy`` takes a quarter of the time of ``dict(scope)``.
-        super().__init__(provider, outer.copy(), policy)  # type: ignore[attr-defined]
+        super().__init__(runtime, outer.copy(), policy)  # type: ignore[attr-defined]
         self.scope[ASGI_TICKET] = None
         self.outer = outer  # the server's scope
         self.app = app
@@ -95,12 +95,12 @@ class AsgiRequest(Admission):
             if self.dependencies is not None and self._dependencies_keep_slot(ticket):
                 return self._send_before_dependencies_end(ticket, message)
             # A small, complete body: the server buffers it without waiting for the client, so release the slot now.
-            provider = self.provider
-            if provider.has_custom_costs:
-                provider.finish(ticket, self.scope)
+            runtime = self.runtime
+            if runtime.accounting.has_custom_costs:
+                runtime.queueing.finish(ticket, self.scope)
             else:
-                provider.gate.release(ticket)
-            if self._stream_counted or provider.streams.declared:
+                runtime.gate.release(ticket)
+            if self._stream_counted or runtime.streams.declared:
                 self._close_stream()
         elif kind in _EXTENSION_TYPES:
             return self._send_chunk(ticket, message)
@@ -109,7 +109,7 @@ class AsgiRequest(Admission):
     async def reject(self, refusal: Refusal) -> None:
         """Send a refusal in place of the response, with the rate-limit headers."""
         self._is_rejecting = True
-        await reject(self.provider, self.app, self.scope, self.receive, self.send, refusal)
+        await reject(self.runtime, self.app, self.scope, self.receive, self.send, refusal)
 
     async def _settle(self, ticket: Ticket, message: Message) -> None:
         """Make the charges to the quotas final, and start either the app's response or a refusal."""
@@ -127,7 +127,7 @@ class AsgiRequest(Admission):
 
     def close(self, upload: Transfer | None) -> bool:
         """Release everything. Return whether ``upload`` was closed as too slow and the app has sent no response."""
-        provider = self.provider
+        runtime = self.runtime
         ticket = self.ticket
         is_running = ticket is not None and ticket.state is _GRANTED
         self.scope[ASGI_TICKET] = None
@@ -138,21 +138,21 @@ class AsgiRequest(Admission):
 
         if upload is None:
             return False
-        provider.transfers.remove(upload)
+        runtime.transfers.remove(upload)
         return upload.closed and is_running and self.download is None
 
     def _start_response(self, ticket: Ticket, message: Message) -> Message:
         """Record the response, and return its start message with the rate-limit headers added."""
-        provider = self.provider
+        runtime = self.runtime
         scope = self.scope
         if self.policy.route == UNMATCHED:
             self.routes.record_unmatched(message["status"])
         try:
             self.on_response(ticket, message["status"])
-            if provider.has_custom_costs:
-                provider.record_response(ticket, scope, message)
+            if runtime.accounting.has_custom_costs:
+                runtime.accounting.record_response(ticket, scope, message)
 
-            ours = provider.header_builder.headers(ticket)
+            ours = runtime.header_builder.headers(ticket)
             if self.waits is not None:
                 ours += tuple(server_timing(self))
             headers = merge_headers(message.get("headers", ()), ours)
@@ -160,14 +160,14 @@ class AsgiRequest(Admission):
             message = {**message}
             message["headers"] = self._headers = headers
             copy_to_outer_scope(scope, self.outer)
-            if COST in scope and not provider.has_custom_costs:
+            if COST in scope and not runtime.accounting.has_custom_costs:
                 # This makes ``send`` call ``finish``, which reads the cost.
-                provider.enable_custom_costs()
+                runtime.accounting.enable_custom_costs()
             if "trailers" in message:
                 self._start_streaming(ticket)
                 self.has_trailers = message["trailers"]
         except Exception as error:  # the response is sent without our headers
-            provider.reporter.report_failure("headers", error)
+            runtime.reporter.report_failure("headers", error)
         return message
 
     def _send_chunk(self, ticket: Ticket, message: Message) -> Awaitable[None]:
@@ -190,7 +190,7 @@ class AsgiRequest(Admission):
         if is_last and self.dependencies is not None and self._dependencies_keep_slot(ticket):
             return self._send_before_dependencies_end(ticket, message)
         if is_last or (has_bytes and self.hold == "first-byte"):
-            self.provider.finish(ticket, self.scope)
+            self.runtime.queueing.finish(ticket, self.scope)
             return self.server_send(message)
         return download.send(self.server_send, message)
 
@@ -204,7 +204,7 @@ class AsgiRequest(Admission):
     def _send_before_dependencies_end(self, ticket: Ticket, message: Message) -> Awaitable[None]:
         dependencies: YieldDependencies = self.dependencies
         self.note_answered()
-        release = partial(self.provider.finish, ticket, self.scope)
+        release = partial(self.runtime.queueing.finish, ticket, self.scope)
         return dependencies.send_last(self.server_send, message, release, is_small=self.download is None)
 
     def _start_streaming(self, ticket: Ticket) -> Transfer:
@@ -220,11 +220,11 @@ class AsgiRequest(Admission):
             self.content_length = 0
 
         # Start the timer that reclaims slots from idle transfers.
-        self.provider.gate.loops.start(running_loop())
-        self.download = Transfer(self.provider.transfers, ticket)
+        self.runtime.gate.loops.start(running_loop())
+        self.download = Transfer(self.runtime.transfers, ticket)
         if self.hold == "none":
             # It is too early for ``finish``, because a ``cost`` function needs the finished response.
-            self.provider.gate.release(ticket)
+            self.runtime.gate.release(ticket)
         return self.download
 
 

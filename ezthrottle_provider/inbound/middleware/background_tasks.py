@@ -37,15 +37,15 @@ def watch_background_tasks() -> None:
 
 def check_task_backlog(admission: Admission, caller: Caller) -> Refusal | None:
     """Return a refusal if a request would add to a full backlog of tasks."""
-    provider = admission.provider
-    if not provider.gate.tasks.is_full(caller.account, admission.policy.route):
+    runtime = admission.runtime
+    if not runtime.gate.tasks.is_full(caller.account, admission.policy.route):
         return None
-    if provider.is_nested_call(admission.scope) or not provider.is_enforced(caller, admission.policy):
+    if runtime.identity.is_nested_call(admission.scope) or not runtime.current.is_enforced(caller, admission.policy):
         return None
 
-    who = display_name(caller.account, provider.name_of(caller.account))
-    provider.reporter.warn_once("W046", _BACKLOG_IS_FULL.format(who))
-    return limit_checks.reject(provider, caller, admission.policy, "fair_share", provider.config.max_wait)
+    who = display_name(caller.account, runtime.identity.name_of(caller.account))
+    runtime.reporter.warn_once("W046", _BACKLOG_IS_FULL.format(who))
+    return limit_checks.reject(runtime, caller, admission.policy, "fair_share", runtime.current.config.max_wait)
 
 
 @cache
@@ -68,16 +68,22 @@ def _wrap_once(task_class: Any) -> None:
 
 
 async def _run_in_turn(request: Admission, run: Callable[[Any], Awaitable[None]], task: Any) -> None:
-    provider = request.provider
+    runtime = request.runtime
     ticket = request.ticket
     limit = None if ticket is None else ticket.caller.limits.max_concurrent
-    if ticket is None or not limit or not provider.enforce or provider.is_off or ticket.pool.name == UNENFORCED_POOL:
+    if (
+        ticket is None
+        or not limit
+        or not runtime.current.enforce
+        or runtime.current.is_off
+        or ticket.pool.name == UNENFORCED_POOL
+    ):
         await run(task)
         return
 
     account = ticket.caller.account
     turn = Signal()
-    may_start = provider.gate.tasks.submit(account, request.policy.route, limit, turn)
+    may_start = runtime.gate.tasks.submit(account, request.policy.route, limit, turn)
     _is_in_task.set(True)
     try:
         if not may_start:
@@ -85,4 +91,4 @@ async def _run_in_turn(request: Admission, run: Callable[[Any], Awaitable[None]]
         await run(task)
     finally:
         _is_in_task.set(False)
-        provider.gate.tasks.finish(account, limit, turn)
+        runtime.gate.tasks.finish(account, limit, turn)

@@ -13,9 +13,9 @@ from weakref import ref
 
 from ezthrottle_provider.inbound.concurrency.slow_clients import UploadStream
 from ezthrottle_provider.inbound.concurrency.worker_cap import WorkerCap, names_of
-from ezthrottle_provider.inbound.provider import Provider
 from ezthrottle_provider.inbound.refusals import Refusal
 from ezthrottle_provider.inbound.routes import RoutePolicy
+from ezthrottle_provider.inbound.runtime import Runtime
 from ezthrottle_provider.inbound.scope import (
     HANDOVER,
     Scope,
@@ -40,8 +40,8 @@ class BlockingAdmission(Admission):
 
     __slots__ = ("_environ", "_has_left_server", "_in_table", "_may_have_waited", "_outer", "_watched_since")
 
-    def __init__(self, provider: Provider, scope: Scope, policy: RoutePolicy | None = None) -> None:
-        super().__init__(provider, scope, policy)
+    def __init__(self, runtime: Runtime, scope: Scope, policy: RoutePolicy | None = None) -> None:
+        super().__init__(runtime, scope, policy)
         self._environ: Mapping[str, Any] | None = None  # while it ``charge``s
         self._may_have_waited = True  # for long enough that its client may have left
         self._has_left_server = False  # an ``EarlyAdmission`` has measured its wait there
@@ -64,7 +64,7 @@ class BlockingAdmission(Admission):
             self.waits = outer.waits
         elif outer.ticket is not None:
             # A test client has kept that response open. It cannot close it while its thread waits here.
-            outer.provider.gate.scheduler.cleanups.answered.pop(outer.ticket, None)
+            outer.runtime.gate.scheduler.cleanups.answered.pop(outer.ticket, None)
         if is_stand_in or outer.is_running:
             self._outer = ref(outer)
 
@@ -81,33 +81,33 @@ class BlockingAdmission(Admission):
 
         The WSGI ``environ`` tells how long the request has waited in the server, and whether its client has left.
         """
-        provider = self.provider
+        runtime = self.runtime
         self.make_current()
         try:
             if HANDOVER in environ:
                 self._handover = environ[HANDOVER].value
-                self._handover.begin(provider, self.policy)
+                self._handover.begin(runtime, self.policy)
             if self.bypasses_queue():
                 return None
-            if not provider.started:
-                provider.start_blocking()
+            if not runtime.lifecycle.started:
+                runtime.lifecycle.start_blocking()
             # An operator's changes hold from a worker's first request.
-            if provider.awaits_first_poll:
-                provider.controls.poll(provider.gate.clock())
-            if provider.sync_thread is not None and provider.sync_thread.awaits_first_poll:
-                provider.sync_thread.wait_for_first_poll()
+            if runtime.controls.files.awaits_first_poll:
+                runtime.controls.files.poll(runtime.gate.clock())
+            if runtime.redis.thread is not None and runtime.redis.thread.awaits_first_poll:
+                runtime.redis.thread.wait_for_first_poll()
 
             monkey = sys.modules.get("gevent.monkey")
             if monkey is not None and monkey.is_module_patched("threading") and self._handover is None:
-                provider.gate.loops.note_greenlet_request()
+                runtime.gate.loops.note_greenlet_request()
 
             result = self.enter_from_server(environ)
             if isinstance(result, Refusal):
                 return self.refuse(result)
 
             # With no more threads than slots, requests wait in the server for a thread, and the client may have left.
-            queues_in_server = provider.hosting.queues_in_server or self._watched_since is not None
-            if result.state is _WAITING or (queues_in_server and provider.enforce and self._may_have_waited):
+            queues_in_server = runtime.hosting.queues_in_server or self._watched_since is not None
+            if result.state is _WAITING or (queues_in_server and runtime.current.enforce and self._may_have_waited):
                 self._wait(result, environ)
         except Exception as error:  # a bug in the limiter must never take the API down
             self.fail_open(error)
@@ -127,7 +127,7 @@ class BlockingAdmission(Admission):
         return super().disconnect_check() if self._environ is None else wsgi_disconnect_check(self._environ)
 
     def _wait(self, ticket: Ticket, environ: Mapping[str, Any]) -> None:
-        gate = self.provider.gate
+        gate = self.runtime.gate
         self.is_disconnected = wsgi_disconnect_check(environ)
         gate.wait_blocking(ticket, self.is_disconnected)
         if ticket.state is _GRANTED and gate.loops.batches is not None:
@@ -135,17 +135,17 @@ class BlockingAdmission(Admission):
             ticket.granted_at = gate.clock()
 
     def _enter_handed_over(self, handover: Handover) -> Ticket | Refusal:
-        provider = self.provider
+        runtime = self.runtime
         if handover.refusal is not None:
             wait_reports.note_dispatcher_wait(self, handover)
             return handover.refusal
 
-        caller = self.caller = provider.identify(self.scope) or provider.resolve_blocking(self.scope)
+        caller = self.caller = runtime.identity.identify(self.scope) or runtime.identity.resolve_blocking(self.scope)
         if handover.waited_s:
             wait_reports.note_dispatcher_wait(self, handover)
         result = self.enter(caller)
         if not isinstance(result, Refusal) and (rate := handover.on_ticket(result)) is not None:
-            provider.header_builder.announce(result, rate)
+            runtime.header_builder.announce(result, rate)
         return result
 
     def enter_from_server(self, environ: Mapping[str, Any]) -> Ticket | Refusal:
@@ -155,9 +155,9 @@ class BlockingAdmission(Admission):
         if self._has_left_server:
             return self.enter(self._identify_on_route())
 
-        provider = self.provider
-        queue = provider.server_queue
-        now = provider.gate.clock()
+        runtime = self.runtime
+        queue = runtime.server_queue
+        now = runtime.gate.clock()
         early = early_rejection_of(environ) if queue.shedder.is_watching else None
         if early is not None and early.is_judged:
             return self._enter_watched(now, self._identify_on_route())
@@ -165,20 +165,20 @@ class BlockingAdmission(Admission):
         wait_s = queue.measure(now, environ)
         if wait_s is None:
             if queue.may_warn:
-                queue.warn_if_unprotected(provider.config)
+                queue.warn_if_unprotected(runtime.current.config)
         elif wait_s >= NOTICEABLE_WAIT_S or queue.shedder.is_watching:
             return self._enter_or_shed(now, wait_s, early)
         else:
             self._may_have_waited = False
 
-        caller = self.caller or provider.identify(self.scope) or provider.resolve_blocking(self.scope)
+        caller = self.caller or runtime.identity.identify(self.scope) or runtime.identity.resolve_blocking(self.scope)
         queue.shedder.history.append((now, caller))
-        return self._enter_worker(now, caller) if provider.hosting.is_sync_worker else self.enter(caller)
+        return self._enter_worker(now, caller) if runtime.hosting.is_sync_worker else self.enter(caller)
 
     def _enter_or_shed(self, now: float, wait_s: float, early: EarlyRejection | None) -> Ticket | Refusal:
         self._server_wait_s = wait_s
         caller = self._identify_on_route()
-        refusal = limit_checks.check_flood(self.provider, caller, self.policy, self.scope, wait_s)
+        refusal = limit_checks.check_flood(self.runtime, caller, self.policy, self.scope, wait_s)
         if refusal is not None and refusal.enforced:
             if early is not None:
                 early.note_shed(caller, self.policy, refusal)
@@ -189,22 +189,20 @@ class BlockingAdmission(Admission):
 
     def _enter_watched(self, now: float, caller: Caller) -> Ticket | Refusal:
         self._watched_since = now
-        return self._enter_worker(now, caller) if self.provider.hosting.is_sync_worker else self.enter(caller)
+        return self._enter_worker(now, caller) if self.runtime.hosting.is_sync_worker else self.enter(caller)
 
     def _enter_worker(self, now: float, caller: Caller) -> Ticket | Refusal:
         """Enter, unless a long request would take a sync worker that other customers need."""
-        provider = self.provider
-        workers = provider.long_requests.workers(provider.config) if provider.config.reserve else None
+        runtime = self.runtime
+        workers = runtime.long_requests.workers(runtime.current.config) if runtime.current.config.reserve else None
         if workers is None:
             return self.enter(caller)
 
         names = names_of(caller, self.policy.route)
         wait_s = workers.wait_s(now, names)
-        may_shed = (
-            wait_s and not self._would_reject and limit_checks.may_shed(provider, caller, self.policy, self.scope)
-        )
-        if may_shed and not provider.long_requests.spares_burst(now, self._server_wait_s):
-            refusal = limit_checks.shed(provider, caller, self.policy, wait_s)
+        may_shed = wait_s and not self._would_reject and limit_checks.may_shed(runtime, caller, self.policy, self.scope)
+        if may_shed and not runtime.long_requests.spares_burst(now, self._server_wait_s):
+            refusal = limit_checks.shed(runtime, caller, self.policy, wait_s)
             if refusal.enforced:
                 return refusal
             self._would_reject = True
@@ -220,13 +218,13 @@ class BlockingAdmission(Admission):
         # The app may have named the customer by now, who must not count as somebody else.
         caller = self.caller
         if caller is not None and caller.tier == "unverified" and caller.reported_customer is not None:
-            names = names_of(self.provider.identify(self.scope) or caller, self.policy.route)
-        workers.finish(self.provider.gate.clock(), names)
+            names = names_of(self.runtime.identity.identify(self.scope) or caller, self.policy.route)
+        workers.finish(self.runtime.gate.clock(), names)
 
     def _identify_on_route(self) -> Caller:
-        provider = self.provider
-        caller = self.caller or provider.identify(self.scope) or provider.resolve_blocking(self.scope)
-        return provider.directory.caller_on_route(caller, self.policy.route)
+        runtime = self.runtime
+        caller = self.caller or runtime.identity.identify(self.scope) or runtime.identity.resolve_blocking(self.scope)
+        return runtime.identity.directory.caller_on_route(caller, self.policy.route)
 
     def watch_upload(self, stream: Any, environ: Mapping[str, Any]) -> Any:
         """Wrap the WSGI input stream, to track the time spent waiting for the request body."""
@@ -239,12 +237,12 @@ class BlockingAdmission(Admission):
     def release_slot(self) -> None:
         """Also record for how long the request has occupied its thread."""
         super().release_slot()
-        provider = self.provider
+        runtime = self.runtime
         if self._in_table is not None:
             self._leave_worker(*self._in_table)
         if self._watched_since is not None and self.ticket is not None and self.caller is not None:
-            served_s = provider.gate.clock() - self._watched_since
-            provider.server_queue.finish(self.caller, served_s, reported_customer(self.scope))
+            served_s = runtime.gate.clock() - self._watched_since
+            runtime.server_queue.finish(self.caller, served_s, reported_customer(self.scope))
             self._watched_since = None
 
     def release(self) -> None:
@@ -261,8 +259,8 @@ class EarlyAdmission(BlockingAdmission):
 
     __slots__ = ()
 
-    def __init__(self, provider: Provider, scope: Scope, policy: RoutePolicy, caller: Caller) -> None:
-        super().__init__(provider, scope, policy)
+    def __init__(self, runtime: Runtime, scope: Scope, policy: RoutePolicy, caller: Caller) -> None:
+        super().__init__(runtime, scope, policy)
         self.caller = caller
 
     def make_current(self) -> None:

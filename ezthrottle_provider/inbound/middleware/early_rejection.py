@@ -11,9 +11,9 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final
 
 from ezthrottle_provider.inbound.concurrency.server_queue import RenderedRejection, Response
-from ezthrottle_provider.inbound.provider import Provider
 from ezthrottle_provider.inbound.refusals import Refusal
 from ezthrottle_provider.inbound.routes import RoutePolicy
+from ezthrottle_provider.inbound.runtime import Runtime
 from ezthrottle_provider.inbound.scope import EARLY_REJECTION, HANDOVER, REFUSAL, Environ, EnvironValue, scope_of
 from ezthrottle_provider.scheduling import Caller
 
@@ -37,9 +37,9 @@ _PER_REQUEST: Final = frozenset(
 class EarlyRejection:
     """One request that may be part of a flood. Call ``repeat``; if it returns None, run the app and call ``keep``."""
 
-    def __init__(self, provider: Provider, environ: Environ) -> None:
+    def __init__(self, runtime: Runtime, environ: Environ) -> None:
         self.is_judged = False  # ``repeat`` has shown the request to the shedder, which must not see it twice
-        self._provider = provider
+        self._runtime = runtime
         self._environ = environ
         self._scope = scope_of(environ)
         self._refusal: Refusal | None = getattr(environ.get(REFUSAL), "value", None)  # decided by the dispatcher
@@ -59,9 +59,9 @@ class EarlyRejection:
 
     def repeat(self) -> Response | None:
         """Return the response to send, if the request is rejected and the app has lately rendered one like it."""
-        provider = self._provider
-        now = provider.gate.clock()
-        rendered = provider.server_queue.rendered.get(self._fingerprint)
+        runtime = self._runtime
+        now = runtime.gate.clock()
+        rendered = runtime.server_queue.rendered.get(self._fingerprint)
         if rendered is None or now >= rendered.expires_at:
             return None
         if rendered.flooder is None:
@@ -69,16 +69,16 @@ class EarlyRejection:
             return rendered.response
 
         caller, policy = rendered.flooder
-        if not provider.server_queue.shedder.is_flooder(caller) or not provider.enforce:
+        if not runtime.server_queue.shedder.is_flooder(caller) or not runtime.current.enforce:
             return None
         # No request that reaches the middleware would notice that an operator has switched the queue off.
-        provider.controls.poll(now)
-        wait_s = provider.server_queue.measure(now, self._environ)
+        runtime.controls.files.poll(now)
+        wait_s = runtime.server_queue.measure(now, self._environ)
         if wait_s is None:
             return None
 
         self.is_judged = True
-        refusal = limit_checks.check_flood(provider, caller, policy, self._scope, wait_s)
+        refusal = limit_checks.check_flood(runtime, caller, policy, self._scope, wait_s)
         self._report_repeat(refusal, caller, policy)
         return None if refusal is None else rendered.response
 
@@ -86,9 +86,9 @@ class EarlyRejection:
         self, refusal: Refusal | None, caller: Caller | None = None, policy: RoutePolicy | None = None
     ) -> None:
         """Give a rejection its span and its log line, although it does not reach the middleware."""
-        if refusal is None or not wait_reports.is_observed(self._provider):
+        if refusal is None or not wait_reports.is_observed(self._runtime):
             return
-        request = Admission(self._provider, self._scope, policy)
+        request = Admission(self._runtime, self._scope, policy)
         request.caller = caller
         if HANDOVER in self._environ:
             wait_reports.note_dispatcher_wait(request, self._environ[HANDOVER].value)
@@ -101,16 +101,21 @@ class EarlyRejection:
             return
         lasting = [(name, value) for name, value in headers if not _is_per_response(name)]
         response = Response(status, self._refusal.phrase, lasting, body)
-        expires_at = self._provider.gate.clock() + _KEEP_FOR_S
-        self._provider.server_queue.keep(self._fingerprint, RenderedRejection(response, self._flooder, expires_at))
+        expires_at = self._runtime.gate.clock() + _KEEP_FOR_S
+        self._runtime.server_queue.keep(self._fingerprint, RenderedRejection(response, self._flooder, expires_at))
 
     def _fingerprint_of_request(self) -> int:
         """The app may find its user in any header. A cookie alone may be a load balancer's."""
         environ = self._environ
         headers = [item for item in environ.items() if item[0].startswith("HTTP_") and item[0] not in _PER_REQUEST]
-        may_read_url = self._provider.config.identify.partition(":")[0] not in ("header", "cookie", "bearer", "ip")
+        may_read_url = self._runtime.current.config.identify.partition(":")[0] not in (
+            "header",
+            "cookie",
+            "bearer",
+            "ip",
+        )
         query = environ.get("QUERY_STRING") if may_read_url else ""
-        policy = self._provider.policies.for_scope(self._scope)
+        policy = self._runtime.current.policies.for_scope(self._scope)
         reason = None if self._refusal is None else (self._refusal.status, self._refusal.reason)
         return hash((reason, policy, environ.get("REMOTE_ADDR"), query, *headers))
 
@@ -126,14 +131,14 @@ def early_rejection_of(environ: Mapping[str, Any]) -> EarlyRejection | None:
 
 
 def serve_or_repeat(
-    provider: Provider, app: Callable[..., Iterable[bytes]], environ: Environ, start_response: Callable[..., Any]
+    runtime: Runtime, app: Callable[..., Iterable[bytes]], environ: Environ, start_response: Callable[..., Any]
 ) -> Iterable[bytes]:
     """Call a WSGI app that has the middleware inside it, unless a rejection can be repeated."""
     try:
-        early = EarlyRejection(provider, environ)
+        early = EarlyRejection(runtime, environ)
         repeated = early.repeat()
     except Exception as error:  # a bug in the limiter must never take the API down
-        provider.reporter.report_failure("enter", error)
+        runtime.reporter.report_failure("enter", error)
         return app(environ, start_response)
     if repeated is not None:
         start_response(f"{repeated.status} {repeated.phrase}", list(repeated.headers))

@@ -11,8 +11,8 @@ from typing import Any, Final
 from ezthrottle_provider.config import InboundConfig
 from ezthrottle_provider.errors import limit_without_effect
 from ezthrottle_provider.inbound.concurrency.plan_entry import PlanEntry
-from ezthrottle_provider.inbound.provider import Provider, provider_of
 from ezthrottle_provider.inbound.routes import RoutePolicy
+from ezthrottle_provider.inbound.runtime import Runtime, runtime_of
 from ezthrottle_provider.ledger.patience import Patience
 from ezthrottle_provider.loops.steps import Steps
 from ezthrottle_provider.scheduling import UNENFORCED_POOL, RouteLimit, Ticket
@@ -34,42 +34,42 @@ def outer_admission(ticket: Ticket | None) -> Admission | None:
     return running if ticket is not None and running is not None and running.ticket is ticket else None
 
 
-def check_same_limits(inner: Provider, ticket: Ticket | None, outer: Provider | None = None) -> None:
+def check_same_limits(inner: Runtime, ticket: Ticket | None, outer: Runtime | None = None) -> None:
     """Raise ``ConfigError`` if an inner queue has limits that the outer one, by default that of a ticket, lacks."""
     if ticket is not None:
-        outer = provider_of(ticket)
-    if outer is None or outer is inner or not inner.enabled:
+        outer = runtime_of(ticket)
+    if outer is None or outer is inner or not inner.current.enabled:
         return
     for key in _LIMIT_KEYS:
-        value = getattr(inner.config, key)
-        if value != getattr(_NO_LIMITS, key) and value != getattr(outer.config, key):
+        value = getattr(inner.current.config, key)
+        if value != getattr(_NO_LIMITS, key) and value != getattr(outer.current.config, key):
             raise limit_without_effect("the inner fair queue", f"{key} {_SECOND_QUEUE}")
 
 
 def apply_view(ticket: Ticket, request: Any, with_view: Callable[[RoutePolicy], RoutePolicy]) -> Steps[None]:
     """Hold a running request to the settings of its view. Raises ``QuotaExceededError``."""
-    provider = provider_of(ticket)
+    runtime = runtime_of(ticket)
     before: Any = ticket.request_class  # a RoutePolicy
     policy = with_view(before)
-    if provider is None or policy is before or policy.exempt:
+    if runtime is None or policy is before or policy.exempt:
         return
 
     ticket.request_class = policy
     if (admission := outer_admission(ticket)) is not None:
         admission.policy = policy
-    is_enforced = provider.gate.is_enforcing and policy.pool != UNENFORCED_POOL
+    is_enforced = runtime.gate.is_enforcing and policy.pool != UNENFORCED_POOL
     added = tuple(limit for limit in policy.limits if limit not in before.limits)
-    if added and is_enforced and not provider.is_nested_call(queued_scope(request, ticket)):
-        yield from _wait_for_limits(provider, ticket, request, added)
+    if added and is_enforced and not runtime.identity.is_nested_call(queued_scope(request, ticket)):
+        yield from _wait_for_limits(runtime, ticket, request, added)
     if policy.quota != before.quota:
-        meter = ticket.context.meter or start_metering(provider, ticket, request)
+        meter = ticket.context.meter or start_metering(runtime, ticket, request)
         yield from meter.charge_again(policy)
 
 
-def _wait_for_limits(provider: Provider, ticket: Ticket, request: Any, limits: tuple[RouteLimit, ...]) -> Steps[None]:
-    gate = provider.gate
+def _wait_for_limits(runtime: Runtime, ticket: Ticket, request: Any, limits: tuple[RouteLimit, ...]) -> Steps[None]:
+    gate = runtime.gate
     caller = ticket.context.planned or ticket.caller
-    provider.share_plan(caller, queued_scope(request, ticket))
+    runtime.queueing.share_plan(caller, queued_scope(request, ticket))
     stand_in = gate.requeue_for_view(ticket, caller, limits)
     plan = PlanEntry(gate, stand_in)
     try:
@@ -79,5 +79,5 @@ def _wait_for_limits(provider: Provider, ticket: Ticket, request: Any, limits: t
         gate.end_requeue(stand_in)
 
     if not is_taken:
-        meter = ticket.context.meter or start_metering(provider, ticket, request)
-        meter.raise_refusal(reject_running(provider, stand_in))
+        meter = ticket.context.meter or start_metering(runtime, ticket, request)
+        meter.raise_refusal(reject_running(runtime, stand_in))

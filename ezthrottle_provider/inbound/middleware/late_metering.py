@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from typing import Any
 
-from ezthrottle_provider.inbound.provider import Provider
+from ezthrottle_provider.inbound.runtime import Runtime
 from ezthrottle_provider.inbound.scope import CURRENT_ADMISSION, Scope, merge_app_values, scope_of, scope_or_environ
 from ezthrottle_provider.scheduling import Ticket
 
 from .metering import Meter
 
 
-def start_metering(provider: Provider, ticket: Ticket, request: Any) -> Meter:
+def start_metering(runtime: Runtime, ticket: Ticket, request: Any) -> Meter:
     """Return a meter for a request that had no quota when it arrived. Other requests stay on the fast path."""
     # The fast path does not look for the off switch.
-    provider.controls.poll(provider.gate.clock())
+    runtime.controls.files.poll(runtime.gate.clock())
 
     admission = CURRENT_ADMISSION.get()
     # A thread that the handler has started may know no request, or another one.
@@ -24,7 +24,7 @@ def start_metering(provider: Provider, ticket: Ticket, request: Any) -> Meter:
     merge_app_values(ticket, scope)
 
     policy: Any = ticket.request_class  # a RoutePolicy
-    meter = Meter(provider, scope, policy, ticket.caller)
+    meter = Meter(runtime, scope, policy, ticket.caller)
     meter.attach(ticket)
     if admission is not None:
         # The admission lets the meter replace an error response by the 429.

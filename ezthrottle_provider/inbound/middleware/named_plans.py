@@ -16,8 +16,8 @@ from math import inf
 from typing import Any, Final
 
 from ezthrottle_provider.inbound.concurrency.plan_entry import PlanEntry
-from ezthrottle_provider.inbound.provider import Provider
 from ezthrottle_provider.inbound.refusals import Refusal, reject_ticket
+from ezthrottle_provider.inbound.runtime import Runtime
 from ezthrottle_provider.inbound.scope import CURRENT_ADMISSION, User
 from ezthrottle_provider.ledger.patience import Patience
 from ezthrottle_provider.loops import is_in_loop
@@ -36,15 +36,15 @@ _IN_LOOP: Final = (
 )
 
 
-def find_unenforced(provider: Provider, ticket: Ticket, request: Any, reported: Any) -> Caller | None:
+def find_unenforced(runtime: Runtime, ticket: Ticket, request: Any, reported: Any) -> Caller | None:
     """Return the caller of what the app has named, if that has limits which have not been applied to the request."""
     policy: Any = ticket.request_class  # a RoutePolicy
-    is_enforced = provider.gate.is_enforcing and policy.pool != UNENFORCED_POOL
+    is_enforced = runtime.gate.is_enforcing and policy.pool != UNENFORCED_POOL
     has_responded = ticket.context.has_handler_run or ticket.headers_s < inf
-    if not provider.learns_customers or not is_enforced or has_responded:
+    if not runtime.identity.learns_customers or not is_enforced or has_responded:
         return None
 
-    identify = provider.auto_identify
+    identify = runtime.auto_identify
     if not isinstance(reported, User):
         identify.record_naming(policy.masked_path, is_named=True)
     elif identify.is_named_on(policy.masked_path):
@@ -55,11 +55,11 @@ def find_unenforced(provider: Provider, ticket: Ticket, request: Any, reported: 
     planned = ticket.context.planned
     if caller.is_unnamed or caller.account == (ticket.flow.customer.id if planned is None else planned.account):
         return None
-    return caller if (caller.is_limited or policy.limits) and provider.is_enforced(caller, policy) else None
+    return caller if (caller.is_limited or policy.limits) and runtime.current.is_enforced(caller, policy) else None
 
 
 def name_customer(
-    provider: Provider,
+    runtime: Runtime,
     ticket: Ticket,
     request: Any,
     reported: Any,
@@ -79,13 +79,13 @@ def name_customer(
             yield from charge()
         return
 
-    refusal = yield from enforce_plan(provider, ticket, request, unenforced, may_wait=may_wait, charge=charge)
+    refusal = yield from enforce_plan(runtime, ticket, request, unenforced, may_wait=may_wait, charge=charge)
     if refusal is not None:
-        (meter or start_metering(provider, ticket, request)).raise_refusal(refusal)
+        (meter or start_metering(runtime, ticket, request)).raise_refusal(refusal)
 
 
 def enforce_plan(
-    provider: Provider,
+    runtime: Runtime,
     ticket: Ticket,
     request: Any,
     caller: Caller,
@@ -94,9 +94,9 @@ def enforce_plan(
     charge: Callable[[PlanEntry], Steps[None]] | None = None,
 ) -> Steps[Refusal | None]:
     """Wait for a caller's limits, or return a refusal. The claim goes with the step of the meter's ``charge``."""
-    gate = provider.gate
-    provider.share_plan(caller, queued_scope(request, ticket))
-    held = _HeldWhileWaiting(provider, ticket)
+    gate = runtime.gate
+    runtime.queueing.share_plan(caller, queued_scope(request, ticket))
+    held = _HeldWhileWaiting(runtime, ticket)
     stand_in = gate.requeue_named(ticket, caller, may_wait=may_wait and held.has_room())
     plan = PlanEntry(gate, stand_in, before_wait=held.begin)
     patience = Patience()
@@ -117,25 +117,25 @@ def enforce_plan(
         ticket.context.is_dispatched = False
         return None
     if not may_wait:
-        provider.reporter.warn_once("W041", _IN_LOOP)
-    return reject_running(provider, stand_in)
+        runtime.reporter.warn_once("W041", _IN_LOOP)
+    return reject_running(runtime, stand_in)
 
 
-def reject_running(provider: Provider, stand_in: StandIn) -> Refusal:
+def reject_running(runtime: Runtime, stand_in: StandIn) -> Refusal:
     """Report that a running request is rejected, because its stand-in is, and return the refusal."""
     record = stand_in.context.waits
     waits = () if record is None else record.waits
-    refusal, event = reject_ticket(stand_in, at=provider.gate.clock(), headers=(), waits=waits)
-    provider.gate.outcomes.reject(stand_in.running, event)
+    refusal, event = reject_ticket(stand_in, at=runtime.gate.clock(), headers=(), waits=waits)
+    runtime.gate.outcomes.reject(stand_in.running, event)
     return refusal
 
 
 class _HeldWhileWaiting:
     """Counts what one request holds while it waits (rule 2)."""
 
-    def __init__(self, provider: Provider, ticket: Ticket) -> None:
-        self._holders = provider.held_by_named
-        threads = provider.hosting.max_requests(provider.config) or _USUAL_THREADS
+    def __init__(self, runtime: Runtime, ticket: Ticket) -> None:
+        self._holders = runtime.queueing.held_by_named
+        threads = runtime.hosting.max_requests(runtime.current.config) or _USUAL_THREADS
         self._sizes: dict[object, int] = {} if is_in_loop() else {"threads": threads}
         request = CURRENT_ADMISSION.get()
         if request is not None and request.ticket is ticket and request.borrower is not None:

@@ -5,20 +5,18 @@ It wraps ``app.openapi``, as FastAPI's manual does to extend the document.
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable
 from copy import deepcopy
 from functools import partial, wraps
 from types import ModuleType
 from typing import Any, Final
 
-from ezthrottle_provider.config import InboundConfig, load
+from ezthrottle_provider.config import InboundConfig
 from ezthrottle_provider.config.path_patterns import PathSet
-from ezthrottle_provider.errors import ConfigError
 from ezthrottle_provider.headers import PROBLEM_JSON
 from ezthrottle_provider.inbound.import_hooks import after_import
-from ezthrottle_provider.inbound.provider import Provider
 from ezthrottle_provider.inbound.routes import PolicyTable
+from ezthrottle_provider.inbound.runtime import Runtime
 
 from .fastapi_routes import QuotaNames, app_of, routes_with_quotas
 from .starlette_support import custom_handler, find_router, is_mount, pending_middleware_options
@@ -49,7 +47,7 @@ _RESPONSE: Final = {
 }
 
 
-def document_quotas(app: Any, provider: Provider, mount_path: str = "", parents: tuple[int, ...] = ()) -> None:
+def document_quotas(app: Any, runtime: Runtime, mount_path: str = "", parents: tuple[int, ...] = ()) -> None:
     """Extend the documents of the FastAPI app that ``app`` is or wraps, and of those that are mounted in it."""
     router = find_router(app)
     # An app may be mounted in itself.
@@ -58,35 +56,35 @@ def document_quotas(app: Any, provider: Provider, mount_path: str = "", parents:
 
     for route in router.routes:
         if is_mount(route):
-            document_quotas(route.app, provider, mount_path + getattr(route, "path", ""), (*parents, id(router)))
+            document_quotas(route.app, runtime, mount_path + getattr(route, "path", ""), (*parents, id(router)))
     if (fastapi_app := app_of(router)) is not None:
-        _wrap_openapi(fastapi_app, provider, mount_path)
+        _wrap_openapi(fastapi_app, runtime, mount_path)
 
 
-def _wrap_openapi(app: Any, provider: Provider, mount_path: str) -> None:
+def _wrap_openapi(app: Any, runtime: Runtime, mount_path: str) -> None:
     original: Callable[..., Document] = getattr(vars(app).get("openapi"), _ORIGINAL, app.openapi)
 
     def openapi(*arguments: Any, **options: Any) -> Document:
         document = original(*arguments, **options)
         try:
-            _add_responses(document, app, provider.config, mount_path)
+            _add_responses(document, app, runtime.current.config, mount_path)
         except Exception as error:  # the app's own function may return any document, which is then served as it is
-            provider.reporter.report_failure("openapi", error)
+            runtime.reporter.report_failure("openapi", error)
         return document
 
     setattr(openapi, _ORIGINAL, original)
     app.openapi = openapi
 
 
-def document_before_startup(queue_class: type) -> None:
+def document_before_startup(queue_class: type, config_of: Callable[..., InboundConfig]) -> None:
     """Extend the documents of apps that have not created their ``queue_class`` yet, as in a script that exports one.
 
     ``add_middleware`` runs none of our code, so this wraps the method of FastAPI's class. Other apps are unaffected.
     """
-    after_import("fastapi.applications", partial(_wrap_app_class, queue_class))
+    after_import("fastapi.applications", partial(_wrap_app_class, queue_class, config_of))
 
 
-def _wrap_app_class(queue_class: type, applications: ModuleType) -> None:
+def _wrap_app_class(queue_class: type, config_of: Callable[..., InboundConfig], applications: ModuleType) -> None:
     app_class = applications.FastAPI
     if hasattr(app_class.openapi, _IS_EXTENDED):
         return
@@ -97,25 +95,11 @@ def _wrap_app_class(queue_class: type, applications: ModuleType) -> None:
         document = original(app, *arguments, **keywords)
         options = pending_middleware_options(app, queue_class)
         if options is not None:
-            _add_responses(document, app, _config_of(**options), "")
+            _add_responses(document, app, config_of(**options), "")
         return document
 
     setattr(openapi, _IS_EXTENDED, True)
     app_class.openapi = openapi
-
-
-def _config_of(*, provider: Provider | None = None, config: Any = None, **options: Any) -> InboundConfig:
-    """Return the config for the middleware's options. A ``Provider`` is not created, since it might use Redis."""
-    if provider is not None:
-        return provider.config
-
-    provider_arguments = inspect.signature(Provider).parameters
-    config_keys = {key: value for key, value in options.items() if key not in provider_arguments}
-    try:
-        return load(config, **config_keys)
-    except ConfigError:
-        # A script may lack the server's secrets. The startup reports the errors of a config.
-        return InboundConfig()
 
 
 def _add_responses(document: Document, app: Any, config: InboundConfig, mount_path: str) -> None:

@@ -8,8 +8,8 @@ from typing import Any, Final
 
 from ezthrottle_provider.errors import limit_without_effect
 from ezthrottle_provider.inbound.cost import parse_credit
-from ezthrottle_provider.inbound.provider import Provider, provider_of
 from ezthrottle_provider.inbound.quotas.keyed import KeyedCost
+from ezthrottle_provider.inbound.runtime import Runtime, runtime_of
 from ezthrottle_provider.inbound.scope import (
     loaded_user,
     reported_customer,
@@ -83,17 +83,17 @@ def _take_quota(
     if ticket is None:
         yield from _take_without_ticket(request, keyed, may_wait=may_wait)
         return
-    provider = provider_of(ticket)
-    if provider is None:
+    runtime = runtime_of(ticket)
+    if runtime is None:
         return
 
     if keyed is None and _has_left_queue(ticket):
         raise limit_without_effect("take_quota", TOO_LATE)
     meter: Meter | None = ticket.context.meter
     if keyed is None:
-        provider.check_units(amounts)
+        runtime.accounting.check_units(amounts)
     else:
-        meter = meter or start_metering(provider, ticket, request)
+        meter = meter or start_metering(runtime, ticket, request)
     if meter is None:
         return
 
@@ -107,11 +107,11 @@ def _take_quota(
 
 
 def _take_without_ticket(request: Any, keyed: KeyedCost | None, *, may_wait: bool) -> Steps[None]:
-    provider: Provider | None = THIS_PROCESS.newest_provider() if has_missed_queue(request) else None
-    if provider is None or not provider.enabled:
+    runtime: Runtime | None = THIS_PROCESS.newest_runtime() if has_missed_queue(request) else None
+    if runtime is None or not runtime.current.enabled:
         return
     if keyed is not None:
-        yield from take_by_key_outside_queue(provider, request, keyed, may_wait=may_wait)
+        yield from take_by_key_outside_queue(runtime, request, keyed, may_wait=may_wait)
     elif is_from_server(scope_or_environ(request)):
         raise limit_without_effect("take_quota", _TOO_EARLY)
 

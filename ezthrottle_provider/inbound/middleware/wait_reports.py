@@ -12,9 +12,9 @@ from collections.abc import Mapping
 from typing import Final, Protocol
 
 from ezthrottle_provider.headers import SERVER_TIMING, SERVER_TIMING_FAMILY
-from ezthrottle_provider.inbound.provider import Provider
 from ezthrottle_provider.inbound.reporting import EndedWaits
 from ezthrottle_provider.inbound.routes import RoutePolicy
+from ezthrottle_provider.inbound.runtime import Runtime
 from ezthrottle_provider.inbound.scope import CURRENT_ADMISSION, Scope
 from ezthrottle_provider.inbound.servers.dispatcher import Handover
 from ezthrottle_provider.inbound.wait_record import DISPATCHER, QUEUE, QUOTA, WaitRecord
@@ -36,7 +36,7 @@ _TRACEPARENT: Final = re.compile(rb"[0-9a-f]{2}-([0-9a-f]{32})-")
 class _Request(Protocol):
     """An ``Admission``, whose module imports this one."""
 
-    provider: Provider
+    runtime: Runtime
     scope: Scope
     policy: RoutePolicy
     caller: Caller | None
@@ -54,7 +54,7 @@ def note_waits(
     record = _record_of(request)
     _add_waits(record, waits, ended_at)
     record.rejection = record.rejection or rejection
-    if request.provider.on_wait is None:
+    if request.runtime.reporter.on_wait is None:
         return
 
     if rejection or record.reported < _MAX_REPORTED_WAITS:
@@ -73,14 +73,14 @@ def _add_waits(record: WaitRecord, waits: tuple[Wait, ...], ended_at: float) -> 
 
 
 def _report(request: _Request, record: WaitRecord, waits: tuple[Wait, ...], ended_at: float, rejection: str) -> None:
-    provider = request.provider
-    if provider.on_wait is None or not waits:
+    runtime = request.runtime
+    if runtime.reporter.on_wait is None or not waits:
         return
     try:
         ended = EndedWaits(waits, ended_at, rejection, _caller_of(request), request.policy, request.ticket, record)
-        provider.on_wait(request.scope, ended)
+        runtime.reporter.on_wait(request.scope, ended)
     except Exception as error:  # a failing observer must not let a rejected request through
-        provider.reporter.report_failure("on_wait", error)
+        runtime.reporter.report_failure("on_wait", error)
 
 
 def note_queue_wait(request: _Request, ticket: Ticket) -> None:
@@ -88,23 +88,23 @@ def note_queue_wait(request: _Request, ticket: Ticket) -> None:
     if ticket.wait is None:
         return
     has_started = ticket.state in (State.GRANTED, State.FINISHED)
-    ended_at = ticket.granted_at if has_started else request.provider.gate.clock()
+    ended_at = ticket.granted_at if has_started else request.runtime.gate.clock()
     rejection = ticket.reason if ticket.state is State.REJECTED else ""
-    if ended_at - ticket.wait.began_at >= _MIN_QUEUE_WAIT_S or (rejection and is_observed(request.provider)):
+    if ended_at - ticket.wait.began_at >= _MIN_QUEUE_WAIT_S or (rejection and is_observed(request.runtime)):
         note_waits(request, QUEUE, ticket.wait.seconds_by_cause(ended_at), ended_at=ended_at, rejection=rejection)
 
 
 def note_quota_wait(cause: WaitCause, began_at: float) -> None:
     """Record that the running request has waited for room in a quota until now."""
     if (request := CURRENT_ADMISSION.get()) is not None:
-        now = request.provider.gate.clock()
+        now = request.runtime.gate.clock()
         note_waits(request, QUOTA, {cause: now - began_at}, ended_at=now)
 
 
 def note_dispatcher_wait(request: _Request, handover: Handover) -> None:
     """Record what the dispatcher says about a request's wait, which may have ended in its rejection."""
     if request.caller is None and handover.account:
-        request.caller = request.provider.directory.caller_of(handover.account)
+        request.caller = request.runtime.identity.directory.caller_of(handover.account)
     seconds = handover.waited_s or {"": 0.0}
     ended_at = handover.arrived_at + sum(seconds.values())
     rejection = "" if handover.refusal is None else handover.refusal.reason
@@ -114,8 +114,8 @@ def note_dispatcher_wait(request: _Request, handover: Handover) -> None:
 def note_rejection(request: _Request, reason: str) -> None:
     """Record that a request is rejected, unless the end of its wait has done that."""
     is_recorded = request.waits is not None and request.waits.rejection
-    if not is_recorded and is_observed(request.provider):
-        note_waits(request, QUEUE, {"": 0.0}, ended_at=request.provider.gate.clock(), rejection=reason)
+    if not is_recorded and is_observed(request.runtime):
+        note_waits(request, QUEUE, {"": 0.0}, ended_at=request.runtime.gate.clock(), rejection=reason)
 
 
 def _record_of(request: _Request) -> WaitRecord:
@@ -133,7 +133,7 @@ def _caller_of(request: _Request) -> Caller | None:
 
 def server_timing(request: _Request) -> list[tuple[bytes, bytes]]:
     """Return the header with the waits so far, if it is turned on. A pool's name may be a tenant's, so it has none."""
-    if request.waits is None or SERVER_TIMING_FAMILY not in request.provider.config.headers:
+    if request.waits is None or SERVER_TIMING_FAMILY not in request.runtime.current.config.headers:
         return []
 
     metrics = []
@@ -151,16 +151,16 @@ def close_record(request: _Request, record: WaitRecord) -> None:
     in_app_s = sum(wait.wait_s for wait in record.waits if wait.place not in (QUEUE, DISPATCHER))
     # A slot that is released earlier does not cover these waits, and neither does a rejected request's.
     if in_app_s and request.ticket is not None and request.policy.hold == "body" and not record.rejection:
-        request.provider.gate.outcomes.count_waits_in_app(request.ticket, in_app_s)
+        request.runtime.gate.outcomes.count_waits_in_app(request.ticket, in_app_s)
     if record.unreported is not None:
-        _report(request, record, record.unreported.waits, request.provider.gate.clock(), "")
+        _report(request, record, record.unreported.waits, request.runtime.gate.clock(), "")
     if _log.isEnabledFor(logging.DEBUG):
         _log.debug("%s %s", _describe_request(request, record), _describe_waits(record))
 
 
-def is_observed(provider: Provider) -> bool:
+def is_observed(runtime: Runtime) -> bool:
     """Return whether a span or the log would show the record of a request."""
-    return provider.on_wait is not None or _log.isEnabledFor(logging.DEBUG)
+    return runtime.reporter.on_wait is not None or _log.isEnabledFor(logging.DEBUG)
 
 
 def _describe_request(request: _Request, record: WaitRecord) -> str:

@@ -10,9 +10,11 @@ from typing import Final
 
 from ezthrottle_provider.config import InboundConfig
 from ezthrottle_provider.inbound.app_layers import global_apps
+from ezthrottle_provider.inbound.current import Current
+from ezthrottle_provider.inbound.identification import Identification
 from ezthrottle_provider.inbound.optional_parts import names_paths
 from ezthrottle_provider.inbound.probes import is_probe
-from ezthrottle_provider.inbound.provider_core import ProviderCore
+from ezthrottle_provider.inbound.reporting import Reporter
 from ezthrottle_provider.inbound.routes import RoutePolicy, strip_prefix
 from ezthrottle_provider.inbound.scope import Scope
 from ezthrottle_provider.internal.running_tests import is_test_run
@@ -42,11 +44,26 @@ _OTHER_PROVIDER: Final = (
 
 
 class WiringChecks:
-    """Warns once of each mistake. ``is_from_file`` says whether the config has a file, which others may read too."""
+    """Warns once of each mistake.
 
-    def __init__(self, core: ProviderCore, *, is_from_file: Callable[[], bool]) -> None:
-        self._core = core
+    ``is_from_file`` says whether the config has a file, which others may read too. ``on_use`` is called when the
+    provider has turned out to serve requests.
+    """
+
+    def __init__(
+        self,
+        current: Current,
+        reporter: Reporter,
+        identity: Identification,
+        *,
+        is_from_file: Callable[[], bool],
+        on_use: Callable[[], None],
+    ) -> None:
+        self._current = current
+        self._reporter = reporter
+        self._identity = identity
         self._is_from_file = is_from_file
+        self._on_use = on_use
         self._probes: set[str] = set()
         self._looks: dict[str, int] = {}  # by route: the requests that were checked for being probes
         self._surveyed: object = None  # the paths of the config at the last survey
@@ -62,20 +79,22 @@ class WiringChecks:
             return
         self._looks[policy.route] = looks + 1
 
-        core = self._core
+        current = self._current
         path = strip_prefix(scope.get("root_path") or "", scope["path"])
         if path in self._probes or len(self._probes) >= _MAX_PROBES:
             return
         has_own_quota = policy.quota is not None and policy.quota.level in ("view", "handler")
-        is_intended = has_own_quota or policy.pattern.rstrip("/") == path.rstrip("/") or not core.config.exempt_defaults
+        is_intended = (
+            has_own_quota or policy.pattern.rstrip("/") == path.rstrip("/") or not current.config.exempt_defaults
+        )
         if is_intended:
             return
 
-        kind, _ = core.directory.credential_of(scope)
+        kind, _ = self._identity.directory.credential_of(scope)
         if is_probe(path, scope["headers"], has_credential=bool(kind)):
             self._probes.add(path)
-            exempt = json.dumps([*core.config.exempt, *sorted(self._probes)])
-            core.reporter.hint("W065", _QUEUED_PROBE.format(path=path, exempt=exempt))
+            exempt = json.dumps([*current.config.exempt, *sorted(self._probes)])
+            self._reporter.hint("W065", _QUEUED_PROBE.format(path=path, exempt=exempt))
 
     def on_tick(self, now: float) -> None:
         self._begin_survey_if_due(now)
@@ -84,18 +103,18 @@ class WiringChecks:
             survey.run_slice()
 
     def _begin_survey_if_due(self, now: float) -> None:
-        core = self._core
-        config = core.config
+        current = self._current
+        config = current.config
         paths = (config.routes, config.exempt, config.enforce)
         if paths == self._surveyed:
             return
 
         # A survey of other paths is out of date.
         self._surveyed = self._running_survey = None
-        if not core.enabled or not core.policies:
+        if not current.enabled or not current.policies:
             return
         # Exempt probes may be all that a new server gets, and may bypass the proxy that adds a prefix.
-        if self._survey_at == inf and all(policy.may_bypass for policy in core.policies.copy().values()):
+        if self._survey_at == inf and all(policy.may_bypass for policy in current.policies.copy().values()):
             return
         self._survey_at = min(self._survey_at, now + self._survey_delay_s)
         if now >= self._survey_at:
@@ -115,23 +134,22 @@ class WiringChecks:
         # This is an optional part (``inbound/optional_parts.py``).
         from .unmatched_routes import SeenRequests, unmatched_routes
 
-        traffic = SeenRequests.of(self._core.policies)
+        traffic = SeenRequests.of(self._current.policies)
         if not traffic.prefixes:
             return False
         may_be_shared = self._is_from_file() or is_test_run()
         texts = yield from unmatched_routes(config, APPS.list_views(), traffic, may_be_shared=may_be_shared)
         for text in filter(None, texts):
-            self._core.reporter.warn_once("W064", text)
+            self._reporter.warn_once("W064", text)
         return all(texts)
 
     def _check_other_providers(self) -> None:
-        core = self._core
-        THIS_PROCESS.unused_providers.discard(core)
-        if THIS_PROCESS.unused_providers:
+        self._on_use()
+        if THIS_PROCESS.unused:
             THIS_PROCESS.note_pending(global_apps())
 
         # Beside a middleware without any setting, a provider with Redis is hardly that of an admin page.
-        has_no_settings = core.config == InboundConfig()
-        unused = tuple(THIS_PROCESS.unused_providers if has_no_settings else THIS_PROCESS.providers_without_purpose())
-        if any(provider.enabled and not provider.policies for provider in unused):
-            core.reporter.warn_once("W063", _OTHER_PROVIDER)
+        has_no_settings = self._current.config == InboundConfig()
+        unused = tuple(THIS_PROCESS.unused if has_no_settings else THIS_PROCESS.without_purpose())
+        if any(runtime.current.enabled and not runtime.current.policies for runtime in unused):
+            self._reporter.warn_once("W063", _OTHER_PROVIDER)

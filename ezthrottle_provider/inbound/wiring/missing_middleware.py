@@ -15,13 +15,15 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import wraps
-from typing import Any, Final
+from typing import Any, Final, Protocol
 from weakref import WeakSet, ref
 
 from ezthrottle_provider.config import examine
 from ezthrottle_provider.errors import limit_without_effect
 from ezthrottle_provider.inbound.app_layers import global_apps, mounted_apps, pending_queues
-from ezthrottle_provider.inbound.provider_core import ProviderCore
+from ezthrottle_provider.inbound.current import Current
+from ezthrottle_provider.inbound.redis_link import RedisLink
+from ezthrottle_provider.inbound.reporting import Reporter
 from ezthrottle_provider.inbound.scope import WSGI_TICKET, scope_or_environ
 from ezthrottle_provider.inbound.servers.traffic import is_from_server
 from ezthrottle_provider.internal.running_tests import is_test_run
@@ -43,41 +45,49 @@ REMEDIES: Final = {
 _log = logging.getLogger("ezthrottle_provider")
 
 
+class Watched(Protocol):
+    """What the watch reads of a provider's ``Runtime``."""
+
+    current: Current
+    redis: RedisLink
+    reporter: Reporter
+
+
 class MiddlewareWatch:
     """Knows whether this process has a middleware, and what needs one. A race can only repeat or delay the warning."""
 
     def __init__(self) -> None:
-        self.unused_providers: WeakSet[ProviderCore] = WeakSet()  # those that no middleware has been given
+        self.unused: WeakSet[Watched] = WeakSet()  # the runtimes that no middleware has been given
         self._is_settled = False  # there is a middleware, or the warning has been given
         self._has_middleware = False
-        self._newest: Callable[[], Any] = lambda: None  # a middleware with a ``provider``
+        self._newest: Callable[[], Any] = lambda: None  # a middleware with a ``runtime``
         self._setups: dict[str, str] = {}  # by framework
         self._signals: dict[str, tuple[Any, Callable[..., None]]] = {}  # by framework, with our receiver
         self._requests = 0
         self._first_request_at = 0.0
 
-    def note_middleware(self, provider: ProviderCore | None = None) -> None:
-        """Record that a middleware exists, and its provider if it has one already."""
-        if provider is not None:
-            self.unused_providers.discard(provider)
+    def note_middleware(self, runtime: Watched | None = None) -> None:
+        """Record that a middleware exists, and its runtime if it has one already."""
+        if runtime is not None:
+            self.unused.discard(runtime)
         self._has_middleware = True
         self._settle()
 
     def note_newest(self, middleware: object) -> None:
         self._newest = ref(middleware)
 
-    def newest_provider(self) -> Any:
-        """Return the ``Provider`` of the middleware that was created last, or None. A process seldom has two."""
+    def newest_runtime(self) -> Any:
+        """Return the ``Runtime`` of the middleware that was created last, or None. A process seldom has two."""
         middleware = self._newest()
-        return None if middleware is None else middleware.provider
+        return None if middleware is None else middleware.runtime
 
     def note_pending(self, apps: Iterable[Any]) -> None:
         """Count the middleware that Starlette apps have added, and will create when they are first called."""
         for _, options in pending_queues(apps):
-            self.note_middleware(options.get("provider"))
+            self.note_middleware(getattr(options.get("provider"), "runtime", None))
 
-    def note_provider(self, provider: ProviderCore) -> None:
-        self.unused_providers.add(provider)
+    def note_runtime(self, runtime: Watched) -> None:
+        self.unused.add(runtime)
         self._subscribe()
         for module, name in (("starlette.applications", "Starlette"), ("fastapi.applications", "FastAPI")):
             self._wrap_build(getattr(sys.modules.get(module), name, None))
@@ -109,11 +119,11 @@ class MiddlewareWatch:
         if not self._has_middleware and (text := self._explain(_framework_of(request, scope))):
             raise limit_without_effect(subject, text)
 
-    def providers_without_purpose(self) -> Iterator[ProviderCore]:
-        """Yield the unused providers, except those through which an admin app may reach other processes."""
-        for provider in tuple(self.unused_providers):
-            if provider.enabled and provider.sync_thread is None and not provider.config.usage_db:
-                yield provider
+    def without_purpose(self) -> Iterator[Watched]:
+        """Yield the unused runtimes, except those through which an admin app may reach other processes."""
+        for runtime in tuple(self.unused):
+            if runtime.current.enabled and runtime.redis.thread is None and not runtime.current.config.usage_db:
+                yield runtime
 
     def _subscribe(self) -> None:
         receivers = (("django", "django.core.signals", self._on_django), ("flask", "flask.signals", self._on_flask))
@@ -172,7 +182,7 @@ class MiddlewareWatch:
                 self._warn(subject, "starlette")
 
     def _unused_provider(self) -> str:
-        return "the Provider" if any(self.providers_without_purpose()) else ""
+        return "the Provider" if any(self.without_purpose()) else ""
 
     def _has_evidence(self, request: Mapping[str, Any]) -> bool:
         """Count a request, and return whether the process is known to serve real ones."""
@@ -193,20 +203,20 @@ class MiddlewareWatch:
             return
         self._settle()
 
-        provider = next(iter(self.unused_providers), None)
+        runtime = next(iter(self.unused), None)
         if not (text := self._explain(framework)):
             return
-        if provider is None:
+        if runtime is None:
             _log.warning("W063: %s %s", subject, text)
         else:
-            provider.reporter.hint("W063", f"{subject} {text}")
+            runtime.reporter.hint("W063", f"{subject} {text}")
 
     def _explain(self, framework: str) -> str:
         """Return the cause and the remedy; "" if the config wants no limits."""
-        provider = next(iter(self.unused_providers), None)
-        if not (is_enabled() if provider is None else provider.enabled):
+        runtime = next(iter(self.unused), None)
+        if not (is_enabled() if runtime is None else runtime.current.enabled):
             return ""
-        remedy = REMEDIES[framework].format(provider="" if provider is None else ", provider=provider")
+        remedy = REMEDIES[framework].format(provider="" if runtime is None else ", provider=provider")
         return _MISSING.format(remedy=remedy)
 
 

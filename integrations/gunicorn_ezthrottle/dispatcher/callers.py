@@ -12,8 +12,9 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from typing import Any, Final
 
-from ezthrottle_provider import Customer, Provider
+from ezthrottle_provider import Customer
 from ezthrottle_provider.inbound.identity.key_owners import put_bounded
+from ezthrottle_provider.inbound.runtime import Runtime
 from ezthrottle_provider.inbound.scope import Scope, scope_of
 from ezthrottle_provider.scheduling import Caller, Ticket
 from gunicorn_ezthrottle.messages import Report, Settings
@@ -51,8 +52,8 @@ def identity_settings(settings: Settings, resolve: Callable[[str], Awaitable[Cus
 class Callers:
     """Identifies the requests of one provider."""
 
-    def __init__(self, provider: Provider, ask_worker: AskWorker) -> None:
-        self._provider = provider
+    def __init__(self, runtime: Runtime, ask_worker: AskWorker) -> None:
+        self._runtime = runtime
         self._ask_worker = ask_worker
         # By peer: the header, and the place from its end, at which the app finds the client (as ProxyFix does).
         self._proxies: OrderedDict[str, tuple[str, int]] = OrderedDict()
@@ -68,40 +69,40 @@ class Callers:
 
     def known_caller(self, scope: Scope, session_cookie: str) -> Caller | None:
         """Return the caller of a request, or None if ``look_up`` must be called."""
-        provider = self._provider
+        runtime = self._runtime
         # A request has no user here, so only its credential can lead to one.
-        keys = provider.directory.keys
-        if provider.config.identify == "user" and not keys.accepts_any_credential:
+        keys = runtime.identity.directory.keys
+        if runtime.current.config.identify == "user" and not keys.accepts_any_credential:
             keys.accept_any_credential(session_cookie)
-        return None if provider.config.identify == _KEY_FROM_WORKER else provider.identify(scope)
+        return None if runtime.current.config.identify == _KEY_FROM_WORKER else runtime.identity.identify(scope)
 
     def address_of(self, scope: Scope) -> Caller:
-        directory = self._provider.directory
+        directory = self._runtime.identity.directory
         _, address = directory.key_and_address(scope)
         return directory.caller_of("ip:" + address)
 
     async def look_up(self, scope: Scope, *, may_ask: bool) -> Caller:
         """Return the caller of a request. Without an answer, that is its address."""
-        provider = self._provider
+        runtime = self._runtime
         if not may_ask:
             return self.address_of(scope)
 
-        if provider.config.identify == _KEY_FROM_WORKER:
+        if runtime.current.config.identify == _KEY_FROM_WORKER:
             environ = {**scope["headers"].environ, "REMOTE_ADDR": (scope["client"] or ("",))[0]}
             with suppress(ConnectionError, TimeoutError):
                 async with asyncio.timeout(_KEY_TIMEOUT_S):
                     scope[_KEY] = await self._ask_worker("key", environ)
-        return provider.identify(scope) or await provider.resolve(scope)
+        return runtime.identity.identify(scope) or await runtime.identity.resolve(scope)
 
     def learn(self, ticket: Ticket, scope: Scope, report: Report) -> None:
         """Learn from the response to a request who its caller was."""
         if report.client != (scope["client"] or ("",))[0]:
             self._learn_proxy(scope, report.client)
 
-        provider = self._provider
+        runtime = self._runtime
         is_news = report.customer != ticket.caller.reported_customer
-        if provider.learns_customers and (is_news or (report.customer is None and report.status >= 400)):
-            provider.auto_identify.learn(ticket, ticket.caller, scope, report.status, report.customer)
+        if runtime.identity.learns_customers and (is_news or (report.customer is None and report.status >= 400)):
+            runtime.auto_identify.learn(ticket, ticket.caller, scope, report.status, report.customer)
 
     def _learn_proxy(self, scope: Scope, client: str) -> None:
         environ = scope["headers"].environ

@@ -10,9 +10,9 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import Final
 
-from ezthrottle_provider import Provider
 from ezthrottle_provider.inbound.identity.key_owners import put_bounded
 from ezthrottle_provider.inbound.middleware.limit_checks import is_paused
+from ezthrottle_provider.inbound.runtime import Runtime
 from ezthrottle_provider.scheduling import Caller, State, Ticket
 
 __all__ = ["Pauses"]
@@ -24,18 +24,18 @@ _MAX_PROBES: Final = 1000
 class Pauses:
     """Applies the pauses that a provider knows."""
 
-    def __init__(self, provider: Provider) -> None:
-        self._provider = provider
+    def __init__(self, runtime: Runtime) -> None:
+        self._runtime = runtime
         self._probes: OrderedDict[str, tuple[float, Ticket]] = OrderedDict()  # by key: the latest, and when it came
 
     def rejects(self, now: float, caller: Caller) -> bool:
         """Return whether a request is rejected here. If it queues instead, call ``note_queued``."""
-        if not self._provider.paused:
+        if not self._runtime.current.paused:
             self._probes.clear()
             return False
         if not self._is_paused(caller):
             return False
-        if self._provider.config.identify != "user":
+        if self._runtime.current.config.identify != "user":
             return True
 
         if caller.key not in self._probes:
@@ -48,4 +48,4 @@ class Pauses:
             put_bounded(self._probes, ticket.caller.key, (now, ticket), _MAX_PROBES)
 
     def _is_paused(self, caller: Caller) -> bool:
-        return self._provider.enforce and not caller.is_unnamed and is_paused(self._provider, caller)
+        return self._runtime.current.enforce and not caller.is_unnamed and is_paused(self._runtime, caller)

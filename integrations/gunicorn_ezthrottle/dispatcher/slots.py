@@ -9,8 +9,8 @@ from __future__ import annotations
 from math import ceil
 from typing import NamedTuple
 
-from ezthrottle_provider import Provider
 from ezthrottle_provider.config import InboundConfig
+from ezthrottle_provider.inbound.runtime import Runtime
 from ezthrottle_provider.scheduling import UNENFORCED_POOL, Pool
 from ezthrottle_provider.scheduling.protection.rules import protection_of
 
@@ -26,38 +26,38 @@ class _Configured(NamedTuple):
 class Slots:
     """The limits of a provider's pools. Any thread may call the methods, and should poll the gate afterwards."""
 
-    def __init__(self, provider: Provider) -> None:
-        self._provider = provider
+    def __init__(self, runtime: Runtime) -> None:
+        self._runtime = runtime
         self._config: InboundConfig | None = None  # which ``_configured`` comes from
         self._configured: dict[Pool, _Configured] = {}
 
     def note_config(self) -> None:
         """Record the limits of the pools. Call this when a config has just set them."""
-        if self._provider.config is not self._config:
-            self._provider.gate.call_locked(self._note_config_locked)
+        if self._runtime.current.config is not self._config:
+            self._runtime.gate.call_locked(self._note_config_locked)
 
     def _note_config_locked(self) -> None:
-        provider = self._provider
-        pools = [pool for pool in provider.gate.scheduler.pools.values() if pool.name != UNENFORCED_POOL]
+        runtime = self._runtime
+        pools = [pool for pool in runtime.gate.scheduler.pools.values() if pool.name != UNENFORCED_POOL]
         self._configured = {pool: _configured_of(pool) for pool in pools}
-        self._config = provider.config
+        self._config = runtime.current.config
 
     def fit(self, *, threads: int, elsewhere: int) -> None:
         """Share the ``threads`` that no stream has. Long requests outside the default pool have ``elsewhere`` of them.
 
         Those requests take whatever threads the default pool leaves, so it yields only half to them.
         """
-        self._provider.gate.call_locked(self._fit_locked, threads, elsewhere)
+        self._runtime.gate.call_locked(self._fit_locked, threads, elsewhere)
 
     def _fit_locked(self, threads: int, elsewhere: int) -> None:
         # Another thread is applying a config, whose limits must be recorded first.
-        if self._provider.config is not self._config:
+        if self._runtime.current.config is not self._config:
             return
         for pool, configured in self._configured.items():
             left = max(threads - elsewhere, ceil(threads / 2)) if pool.name == "default" else threads
             limit = max(1, min(configured.limit, left))
             if limit != pool.limit:
-                _set_limit_locked(self._provider.gate.clock(), pool, limit, configured)
+                _set_limit_locked(self._runtime.gate.clock(), pool, limit, configured)
 
 
 def _configured_of(pool: Pool) -> _Configured:

@@ -48,7 +48,7 @@ class CapturedOutput(logging.Handler):
     def text(self, *exchanges):
         """Return all of it: log lines, events, metrics, the snapshot, reprs, and what was added to the responses."""
         provider = self.provider
-        scheduler = provider.gate.scheduler
+        scheduler = provider.runtime.gate.scheduler
         tickets = [exchange.scope.get("ezthrottle") for exchange in exchanges]
         parts = [
             *self._lines,
@@ -56,7 +56,7 @@ class CapturedOutput(logging.Handler):
             self.metrics.render()[0].decode(),
             repr(provider.snapshot()),
             repr(provider),
-            repr(provider.directory),
+            repr(provider.runtime.identity.directory),
             *(repr(flow) for _, flow in scheduler.customers()),
             *map(repr, tickets),
             *(repr(ticket.caller) for ticket in tickets if ticket is not None),

@@ -20,7 +20,7 @@ class Service:
         self.app = ASGIFairQueue(app, provider=self.provider)
         self.seen = RecordingHook()
         self.provider.hooks.add(self.seen)
-        self.pools = self.provider.gate.scheduler.pools
+        self.pools = self.provider.runtime.gate.scheduler.pools
 
     async def get(self, path="/x", **options):
         return await Exchange(path, **options).through(self.app)
@@ -32,9 +32,9 @@ class Service:
         pools = self.provider.snapshot().pools
         running = sum(pool.in_flight for pool in pools)
         waiting = sum(pool.waiting for pool in pools)
-        return running, waiting, sum(pool.streams for pool in pools), provider.streams.total()
+        return running, waiting, sum(pool.streams for pool in pools), provider.runtime.streams.total()
 
     async def pass_time(self, seconds):
         self.clock.advance(seconds)
-        self.provider.gate.tick()
+        self.provider.runtime.gate.tick()
         await turns()

@@ -12,6 +12,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from ezthrottle_provider import ASGIFairQueue, Customer, Provider
+from ezthrottle_provider.inbound.identification import Identification
 from ezthrottle_provider.scheduling import Flow, Ticket
 from testsupport.inbound.asgi_calls import Exchange, Handshake, Latch, MovingClock, hello, turns
 
@@ -154,7 +155,7 @@ async def fuzz(config, given_requests):
             if outcomes.done():
                 break
             clock.advance(1.0)
-            provider.gate.tick()
+            provider.runtime.gate.tick()
         ended = await outcomes
         text = output.text(*exchanges)
     assert [] == output.failures
@@ -164,7 +165,7 @@ async def fuzz(config, given_requests):
             assert exchange.scope["state"]["behaviour"] in "eh"
     for pool in provider.snapshot().pools:
         assert (0, 0, 0) == (pool.in_flight, pool.waiting, pool.streams)
-    assert 0 == provider.streams.total()
+    assert 0 == provider.runtime.streams.total()
     assert SECRET.decode() not in text + "".join(map(str, ended))
 
 
@@ -210,7 +211,7 @@ def test_control_fuzzing_detects_an_internal_error(monkeypatch):
     def broken(self, scope):
         raise RuntimeError("a fault of ours")
 
-    monkeypatch.setattr(Provider, "identify", broken)
+    monkeypatch.setattr(Identification, "identify", broken)
     with pytest.raises(AssertionError):
         asyncio.run(fuzz(DEFAULTS, [("GET", "/x", [], None, "h")]))
 
@@ -250,9 +251,9 @@ def test_flood_of_invented_keys_keeps_queues_bounded_and_leaves_no_flows(trust_k
         await asyncio.gather(*tasks)
         for _ in range(400):
             clock.advance(0.25)
-            provider.gate.tick()
+            provider.runtime.gate.tick()
         assert set() <= {exchange.status for exchange in exchanges} <= {200, 429, 503}
-        return [flow.id for _, flow in provider.gate.scheduler.customers()]
+        return [flow.id for _, flow in provider.runtime.gate.scheduler.customers()]
 
     assert [] == asyncio.run(run())
 

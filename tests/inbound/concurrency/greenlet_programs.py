@@ -101,7 +101,7 @@ def yielding(site):
     """Return how many requests that yield run at once, after others have made the loop take turns."""
     for key in ("quiet", "heavy") * 4:
         site.get("/block", key)
-    assert site.provider.gate.loops.batches is not None
+    assert site.provider.runtime.gate.loops.batches is not None
 
     clients = [gevent.spawn(site.get, "/yield", "heavy") for _ in range(4 * CONNECTIONS)]
     while site.yielding < len(clients):

@@ -22,20 +22,22 @@ class Service:
 
     def send(self, customer: str, requests: int) -> list[Ticket]:
         provider = self.provider
-        caller = provider.directory.caller_of(f"id:{customer}")
-        policy = provider.policies["GET", "/export"]
-        return [provider.submit(self.clock(), caller, policy, {"headers": []}) for _ in range(requests)]
+        caller = provider.runtime.identity.directory.caller_of(f"id:{customer}")
+        policy = provider.runtime.current.policies["GET", "/export"]
+        return [
+            provider.runtime.queueing.submit(self.clock(), caller, policy, {"headers": []}) for _ in range(requests)
+        ]
 
     def pass_time(self, seconds: int) -> None:
         for _ in range(10 * seconds):
             self.clock.advance(0.1)
-            self.provider.gate.tick()
+            self.provider.runtime.gate.tick()
 
     def logged(self) -> list[str]:
         return [event.text.partition(" ")[0] for event in self.seen.of(Hinted) if event.id == "W069"]
 
     def shown(self) -> list[str]:
-        return [finding.customer for finding in self.provider.monitor.findings if finding.kind == "flooder"]
+        return [finding.customer for finding in self.provider.runtime.monitor.findings if finding.kind == "flooder"]
 
 
 @pytest.mark.parametrize(("requests", "after_s"), [(40, 3), (20, 25)], ids=["a wave", "many for long"])
@@ -67,7 +69,7 @@ def test_a_flood_that_has_ended_is_no_longer_shown() -> None:
     service.send("anna", 1)
     service.pass_time(2)
     for ticket in tickets:
-        service.provider.gate.release(ticket)
+        service.provider.runtime.gate.release(ticket)
     service.pass_time(30)
 
     assert (["acme"], []) == (service.logged(), service.shown())
@@ -76,7 +78,7 @@ def test_a_flood_that_has_ended_is_no_longer_shown() -> None:
 def test_under_a_fixed_limit_the_first_statement_starts_the_count() -> None:
     service = Service(enforce=False, max_concurrent=64)
     [first] = service.send("anna", 1)
-    service.provider.windows.note_statement(first, StatementTime())
+    service.provider.runtime.windows.note_statement(first, StatementTime())
     tickets = service.send("acme", 40)
     service.pass_time(1)
 

@@ -55,7 +55,7 @@ class HiddenDisconnectSimulation(Simulation):
         super().__init__(*arguments, **options)
         for process in self._processes:
             process.__class__ = HidingProcess
-            gate = process.provider.gate
+            gate = process.provider.runtime.gate
             gate.future_for = partial(self._expect, gate, None if knows_hidden else lambda: False)
 
     @staticmethod
@@ -65,8 +65,8 @@ class HiddenDisconnectSimulation(Simulation):
     def set_limit(self, at_s, limit):
         """Change the limit of each process, as a probe of the adaptive limit does."""
         for provider in self.providers:
-            self._loop.at(at_s, provider.gate.scheduler.resize, {"default": limit})
-            self._loop.at(at_s, provider.gate.poll)
+            self._loop.at(at_s, provider.runtime.gate.scheduler.resize, {"default": limit})
+            self._loop.at(at_s, provider.runtime.gate.poll)
 
 
 @dataclass(frozen=True, kw_only=True)

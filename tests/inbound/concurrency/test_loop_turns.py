@@ -27,7 +27,7 @@ class Service:
         with asyncio.Runner(loop_factory=VirtualLoop) as runner:
             self.loop = runner.get_loop()
             self.queue = ASGIFairQueue(self.handle, trust_keys=True, clock=self.loop.time, **options)
-            self.pool = self.queue.provider.gate.scheduler.pools["default"]
+            self.pool = self.queue.provider.runtime.gate.scheduler.pools["default"]
             self.app = self.queue if has_queue else self.handle
             runner.run(self.run(background_s, has_quiet))
 

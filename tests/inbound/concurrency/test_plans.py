@@ -40,14 +40,14 @@ async def hold(provider, key=b"acme"):
 
 
 def waiting_in(provider):
-    return provider.gate.scheduler.backlog.count
+    return provider.runtime.gate.scheduler.backlog.count
 
 
 async def send_back(provider, app, exchange):
     """Start a request, and wait until it waits for a slot of another worker."""
     before = waiting_in(provider)
     task = exchange.start(ASGIFairQueue(app, provider=provider))
-    await soon(lambda: waiting_in(provider) > before and provider.gate.scheduler.places)
+    await soon(lambda: waiting_in(provider) > before and provider.runtime.gate.scheduler.places)
     return task
 
 
@@ -97,7 +97,7 @@ async def test_a_request_whose_client_leaves_gives_up_its_place(workers):
     left = await send_back(other, hello, leaver)
     leaver.disconnect()
     await left
-    assert not other.gate.scheduler.places
+    assert not other.runtime.gate.scheduler.places
 
     latch.open()
     await running
@@ -216,7 +216,7 @@ async def test_a_request_that_is_cancelled_in_set_customer_leaves_nothing():
     await turns()
     latch.open()
     assert [200, 200] == [exchange.status for exchange in await asyncio.gather(running, last)]
-    pool = queue.provider.gate.scheduler.pools["default"]
+    pool = queue.provider.runtime.gate.scheduler.pools["default"]
     assert (0, 0, 0) == (pool.in_flight, pool.waiting, pool.streams)
 
 

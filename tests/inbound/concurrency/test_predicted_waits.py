@@ -93,7 +93,7 @@ def test_the_routes_of_requests_that_left_the_queue_are_forgotten():
 
 def decided(provider, calls):
     """Return how many of these calls are queued or answered."""
-    return provider.gate.scheduler.backlog.count + sum(call.done() for call in calls)
+    return provider.runtime.gate.scheduler.backlog.count + sum(call.done() for call in calls)
 
 
 @BURSTS

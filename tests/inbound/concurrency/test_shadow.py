@@ -29,7 +29,7 @@ class Traffic:
         self.running = []
 
     def submit(self, customer, service_s, limits):
-        gate = self.provider.gate
+        gate = self.provider.runtime.gate
         now = self.clock()
         caller = Caller(customer, customer, True, limits)
         if gate.shadow is None:
@@ -41,7 +41,7 @@ class Traffic:
 
     def pass_time(self, seconds):
         """Let time pass in small steps; each request ends in time."""
-        gate = self.provider.gate
+        gate = self.provider.runtime.gate
         until = self.clock() + seconds
         while self.clock() < until:
             self.clock.advance(0.01)
@@ -141,7 +141,7 @@ def test_shadow_mode_simulates_only_a_configured_maximum(options, would_wait):
 @pytest.mark.slow
 def test_shadow_queue_keeps_no_finished_requests():
     traffic = drive(max_concurrent=1, max_wait=0.5, enforce=False)
-    shadow = traffic.provider.gate.shadow
+    shadow = traffic.provider.runtime.gate.shadow
     assert not shadow._simulated
     assert not shadow.is_busy
     assert not shadow.scheduler.pools["default"].in_flight
@@ -149,6 +149,6 @@ def test_shadow_queue_keeps_no_finished_requests():
 
 def test_an_enforced_provider_simulates_nothing():
     provider = Provider(enforce=False)
-    assert provider.gate.shadow is not None
+    assert provider.runtime.gate.shadow is not None
     provider.update(enforce=True)
-    assert provider.gate.shadow is None
+    assert provider.runtime.gate.shadow is None

@@ -61,8 +61,8 @@ class Imports:
             runner.run(self.run(schedule))
 
     def switch_off(self):
-        self.provider.is_off = True
-        self.provider.configure(self.provider.config)
+        self.provider.runtime.current.is_off = True
+        self.provider.runtime.configure(self.provider.config)
 
     async def run(self, schedule):
         self.places = asyncio.Semaphore(PLACES)
@@ -161,7 +161,7 @@ async def test_a_cancelled_task_gives_its_turn_to_the_next_and_its_error_reaches
         with pytest.raises(LookupError):
             await request
         await turns()
-    assert {} == app.provider.gate.tasks.backlogs
+    assert {} == app.provider.runtime.gate.tasks.backlogs
 
 
 def test_tasks_run_on_trio():

@@ -30,9 +30,9 @@ def test_a_queued_request_times_out_although_every_tick_fails(place, caplog):
     simulation = Simulation(Service(), [requests], queue={"max_concurrent": 1, "max_wait": 5.0})
     (provider,) = simulation.providers
     if place == "one task":
-        provider.cpu_s = fail
+        provider.runtime.cpu_s = fail
     else:
-        provider.gate._on_tick = fail
+        provider.runtime.gate._on_tick = fail
 
     simulation.run(7.0)
 
@@ -44,12 +44,12 @@ def test_a_queued_request_times_out_although_every_tick_fails(place, caplog):
 def test_the_off_switch_works_while_an_earlier_task_fails(tmp_path, caplog):
     clock = FakeClock()
     provider = Provider(clock=clock, state_dir=str(tmp_path))
-    provider.cpu_s = fail
+    provider.runtime.cpu_s = fail
     Provider(state_dir=str(tmp_path)).off()
 
     for _ in range(5):
         clock.advance(1.0)
-        provider.gate.tick_from_thread()
+        provider.runtime.gate.tick_from_thread()
 
-    assert provider.is_off
+    assert provider.runtime.current.is_off
     assert 1 == len(errors_in(caplog))

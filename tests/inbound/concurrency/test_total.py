@@ -17,8 +17,8 @@ WITH_CONTROL = pytest.mark.parametrize("reserve", [True, False], ids=["reserve",
 
 
 def submit(provider, who, number=1):
-    gate = provider.gate
-    return [gate.acquire(gate.clock(), who, provider.policies["GET", "/"]) for _ in range(number)]
+    gate = provider.runtime.gate
+    return [gate.acquire(gate.clock(), who, provider.runtime.current.policies["GET", "/"]) for _ in range(number)]
 
 
 def count(tickets, state=State.GRANTED):
@@ -43,14 +43,14 @@ def shared_provider(server, **options):
     # A call to Redis may take a second instead of 50 ms: on a busy machine a process would else go on alone.
     url = f"{server.url}?socket_timeout=1&socket_connect_timeout=1"
     provider = Provider(redis_url=url, secret=SECRET, max_concurrent_total=12, max_wait=60, **options)
-    provider.sync_thread.wake()
+    provider.runtime.redis.thread.wake()
     return closing(provider)
 
 
 def serve_one(provider, who):
     [ticket] = submit(provider, who)
-    until(lambda: ticket.state is State.GRANTED, provider.gate.tick)
-    provider.gate.release(ticket)
+    until(lambda: ticket.state is State.GRANTED, provider.runtime.gate.tick)
+    provider.runtime.gate.release(ticket)
 
 
 @pytest.mark.slow
@@ -71,6 +71,6 @@ def test_a_flood_that_waits_for_the_total_leaves_threads_to_others(store_server)
     with shared_provider(store_server, namespace=store_server.fresh_namespace(), threads=16) as provider:
         serve_one(provider, QUIET)
         heavy = submit(provider, HEAVY, 16)
-        until(lambda: count(heavy, State.REJECTED), provider.gate.tick)
+        until(lambda: count(heavy, State.REJECTED), provider.runtime.gate.tick)
         assert count(heavy) + count(heavy, State.WAITING) < 16
         serve_one(provider, QUIET)

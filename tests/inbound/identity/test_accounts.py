@@ -105,7 +105,7 @@ def with_quota(quota, **options):
 
 def caller_of(provider, token, address):
     headers = [(b"authorization", f"Bearer {token}".encode())] if token else []
-    return provider.identify({"type": "http", "headers": headers, "client": (address, 1)})
+    return provider.runtime.identity.identify({"type": "http", "headers": headers, "client": (address, 1)})
 
 
 def test_all_keys_of_an_account_use_one_quota(serve):
@@ -198,7 +198,7 @@ def test_off_switch_rejects_nothing_keeps_counting_and_persists(serve, caplog):
     assert 0 == CliRunner().invoke(main, ["off"]).exit_code
     until(lambda: 200 == get("ben"))
     assert ([2], True) == ([one.used for one in provider.usage(42)], "W035" in caplog.text)
-    assert (True, False) == (Provider().is_off, Provider(namespace="other").is_off)
+    assert (True, False) == (Provider().runtime.current.is_off, Provider(namespace="other").runtime.current.is_off)
     assert Provider().on()
     until(lambda: 429 == get("ben"))
 
@@ -212,7 +212,7 @@ def test_redis_carries_the_switch_to_other_machines(store_server, tmp_path):
             command = [word, "--redis-url", store_server.url, "--namespace", options["namespace"]]
             # The command finds the app only after its first report to Redis.
             until(lambda command=command: 0 == CliRunner().invoke(main, command).exit_code)
-            until(lambda word=word: provider.is_off == (word == "off"))
+            until(lambda word=word: provider.runtime.current.is_off == (word == "off"))
     finally:
         provider.close()
 
@@ -244,7 +244,11 @@ def test_rollout_percentage_selects_the_same_customers_across_processes_and_incr
         provider = Provider(enforce=share)
         policy = type("Policy", (), {"in_rollout": False})
         return {
-            n for n in range(2000) if provider.rollout.is_enforced(provider.directory.caller_of(Customer(n)), policy)
+            n
+            for n in range(2000)
+            if provider.runtime.current.rollout.is_enforced(
+                provider.runtime.identity.directory.caller_of(Customer(n)), policy
+            )
         }
 
     few = chosen("5%")
@@ -270,5 +274,5 @@ def test_forget_deletes_one_customer_and_keeps_the_others(shares, store_server, 
     get("anna-1")
     until(lambda: [0] == [one.used for one in running.usage(42)])  # a thread deletes it
     assert running.usage(41)[0].used >= 3
-    assert {"id:41"} == {row.customer for row in usage_of(running.quotas)} - {"ip:*"}
+    assert {"id:41"} == {row.customer for row in usage_of(running.runtime.accounting.quotas)} - {"ip:*"}
     running.close()

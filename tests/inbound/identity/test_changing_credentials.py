@@ -118,12 +118,12 @@ async def test_a_waiting_request_keeps_its_pass_when_all_addresses_are_judged_an
     site.may_end.clear()
     requests = [asyncio.ensure_future(site.get("valid"))]
     await turns(30)
-    provider.gate.pause(paused=True)
+    provider.runtime.gate.pause(paused=True)
     requests.append(asyncio.ensure_future(site.get("valid")))
     await turns(30)
-    provider.gate.reassign_waiting(None, provider.directory.reclassify)
-    assert "ip:203.0.113.9~id:acme" == provider.gate.scheduler.backlog.oldest.caller.customer
-    provider.gate.pause(paused=False)
+    provider.runtime.gate.reassign_waiting(None, provider.runtime.identity.directory.reclassify)
+    assert "ip:203.0.113.9~id:acme" == provider.runtime.gate.scheduler.backlog.oldest.caller.customer
+    provider.runtime.gate.pause(paused=False)
     site.may_end.set()
     assert [200] * 2 == await asyncio.gather(*requests)
 
@@ -133,4 +133,4 @@ async def test_passes_are_forgotten_when_they_are_not_needed():
     for number in range(50):
         site.clock.advance(1)
         await site.get("valid", f"192.0.2.{number}")
-    assert 1 == len(site.queue.provider.directory.passes.unused)
+    assert 1 == len(site.queue.provider.runtime.identity.directory.passes.unused)

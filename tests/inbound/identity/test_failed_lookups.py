@@ -45,7 +45,7 @@ async def slow_coroutine(key):
 @pytest.mark.parametrize(("max_wait", "counted_for"), [(10, "id:acme"), (0, "ip:*")], ids=["waits", "control"])
 def test_a_request_waits_for_a_slow_lookup_within_max_wait(get_from, resolve, max_wait, counted_for):
     with closing(Provider(resolve=resolve, tiers=TIERS, max_wait=max_wait)) as provider:
-        provider.directory.resolver._lookups.timeout_s = 0.001
+        provider.runtime.identity.directory.resolver._lookups.timeout_s = 0.001
         assert 200 == get_from(provider)(headers=KEY).status_code
         assert [counted_for] == [row.customer for row in provider.report()]
 

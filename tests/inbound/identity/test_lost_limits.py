@@ -39,7 +39,7 @@ async def test_an_invalid_customer_keeps_its_valid_limits_or_is_rejected(fields,
 
 def identify(provider, headers, times):
     for _ in range(times):
-        provider.identify({"type": "http", "headers": headers, "client": ("192.0.2.1", 1)})
+        provider.runtime.identity.identify({"type": "http", "headers": headers, "client": ("192.0.2.1", 1)})
 
 
 @pytest.mark.parametrize("options", [{"resolve": Customer}, {"trust_keys": True}])

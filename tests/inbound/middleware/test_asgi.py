@@ -84,7 +84,7 @@ async def test_full_queue_rejects_with_429_a_reason_and_retry_after():
 async def test_failing_on_wait_callback_does_not_admit_a_rejected_request():
     latch = Latch()
     service = Service(latch, max_queue=1)
-    service.provider.on_wait = lambda scope, ticket: 1 / 0
+    service.provider.runtime.reporter.on_wait = lambda scope, ticket: 1 / 0
     tasks = [Exchange().start(service.app) for _ in range(2)]
     await turns()
     assert 429 == (await service.get()).status
@@ -570,7 +570,7 @@ async def test_long_steady_upload_is_not_reported_as_slow():
 
     async def slowly():
         service.clock.advance(1.0)
-        service.provider.gate.tick()
+        service.provider.runtime.gate.tick()
         return await receive()
 
     await service.app(upload.scope, slowly, upload.send)

@@ -198,7 +198,7 @@ async def test_cancelled_waiting_request_gets_503_only_during_shutdown(
     exchanges = [Exchange(), Exchange(), Exchange()]
     tasks = [exchange.start(service.app) for exchange in exchanges]
     await turns()
-    service.provider.hosting.server = HostServer("daphne", None, is_stopping=lambda: stopping)
+    service.provider.runtime.hosting.server = HostServer("daphne", None, is_stopping=lambda: stopping)
     for task in tasks:
         task.cancel()
     await asyncio.wait(tasks)
@@ -212,7 +212,7 @@ async def test_shutdown_state_does_not_carry_over_to_the_next_server() -> None:
     service = Service(latch)
     app = ASGIFairQueue(Starlette(), provider=service.provider)
     async with running(app):
-        service.provider.hosting.server = HostServer("uvicorn", None, is_stopping=lambda: True)
+        service.provider.runtime.hosting.server = HostServer("uvicorn", None, is_stopping=lambda: True)
     async with running(app):
         exchanges = [Exchange(), Exchange()]
         tasks = [exchange.start(service.app) for exchange in exchanges]
@@ -281,7 +281,7 @@ async def test_waiting_requests_survive_the_shutdown_of_another_app() -> None:
 async def test_usage_is_saved_when_the_last_app_ends_and_not_before(tmp_path: Any) -> None:
     harness = AppHarness(usage_db=str(tmp_path / "usage.db"), secret=SECRET)
     saved = []
-    harness.provider.quotas.ledger.close = lambda: saved.append(1)  # type: ignore[method-assign]
+    harness.provider.runtime.accounting.quotas.ledger.close = lambda: saved.append(1)  # type: ignore[method-assign]
     async with running(harness.app()):
         async with running(harness.app()):
             pass
@@ -308,7 +308,7 @@ async def test_app_without_a_lifespan_keeps_no_provider_open(how: str) -> None:
     assert [200] * 4 == await burst(queue)
     async with running(harness.app()):
         pass
-    assert 0 == harness.provider._lifespans
+    assert 0 == harness.provider.runtime.lifecycle._lifespans
 
 
 @pytest.mark.parametrize("backend", ["asyncio", "trio"])

@@ -49,7 +49,7 @@ class AppHarness:
 
     async def pass_time(self, seconds: float) -> None:
         self.clock.advance(seconds)
-        self.provider.gate.tick()
+        self.provider.runtime.gate.tick()
         await turns()
 
 
@@ -236,7 +236,7 @@ def test_hanging_resolver_times_out_and_the_request_is_served(run: Any) -> None:
             await anyio.sleep_forever()
 
         queue = ASGIFairQueue(hello, resolve=customer, max_wait=0.05)
-        queue.provider.directory.resolver._lookups.timeout_s = 0.02  # type: ignore[union-attr]
+        queue.provider.runtime.identity.directory.resolver._lookups.timeout_s = 0.02  # type: ignore[union-attr]
         call = Call()
         with anyio.fail_after(5):
             await call.through(queue)

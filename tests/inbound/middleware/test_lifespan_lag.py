@@ -35,16 +35,16 @@ class Site:
     async def reach(self, point):
         if point != self.blocks_at:
             return
-        gate = self.provider.gate
+        gate = self.provider.runtime.gate
         ticker = gate.loops.tickers[running_loop()]
         gate.tick_by(self.clock())
         self.clock.advance(BLOCKED_S)
         self.lags_s.append(ticker.overdue_s(self.clock()))
 
-        while ticker.overdue_s(self.clock()) or not self.provider.monitor.samples():  # noqa: ASYNC110 - for the tick
+        while ticker.overdue_s(self.clock()) or not self.provider.runtime.monitor.samples():  # noqa: ASYNC110 - for the tick
             await anyio.sleep(0.001)
         await anyio.sleep(0.001)
-        self.lags_s.append(max(sample.loop_lag_s for sample in self.provider.monitor.samples()))
+        self.lags_s.append(max(sample.loop_lag_s for sample in self.provider.runtime.monitor.samples()))
 
     async def handle(self, request):
         await self.reach("request")
@@ -95,7 +95,7 @@ def test_work_in_a_server_that_stops_is_no_lag_without_a_lifespan_event(backend,
     site = Site("between requests")
     with TestClient(site, backend=backend) as client:
         client.get("/")
-        site.provider.hosting.server = HostServer("uvicorn", None, is_stopping=lambda: is_stopping)
+        site.provider.runtime.hosting.server = HostServer("uvicorn", None, is_stopping=lambda: is_stopping)
         client.portal.call(site.reach, "between requests")
     assert [lag_s, lag_s] == site.lags_s
 
@@ -105,4 +105,4 @@ def test_control_work_in_the_first_request_is_a_stall(backend):
     with TestClient(site, backend=backend) as client:
         client.get("/")
     assert [BLOCKED_S, BLOCKED_S] == site.lags_s
-    assert "blocked" in {finding.kind for finding in site.provider.monitor.findings}
+    assert "blocked" in {finding.kind for finding in site.provider.runtime.monitor.findings}

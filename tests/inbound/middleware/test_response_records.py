@@ -12,7 +12,7 @@ STATUSES = pytest.mark.parametrize(("status", "has_failed"), [(200, False), (404
 
 
 def record_of(provider):
-    pool = provider.gate.scheduler.pools["default"]
+    pool = provider.runtime.gate.scheduler.pools["default"]
     pool.charge_pending()
     [(_, _, began_at, ended_at, (headers_s, first_byte_s, has_failed))] = protection_of(pool).just_ended
     return headers_s, first_byte_s, ended_at - began_at, has_failed
@@ -20,7 +20,7 @@ def record_of(provider):
 
 def provider_without_ticks(clock):
     provider = Provider(clock=clock)
-    provider.long_requests.on_tick = lambda now, config: None  # it would take the records away
+    provider.runtime.long_requests.on_tick = lambda now, config: None  # it would take the records away
     return provider
 
 

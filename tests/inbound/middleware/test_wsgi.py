@@ -81,7 +81,7 @@ def test_failing_or_unread_body_releases_its_slot():
     harness.request().close()
     harness.request()  # dropped by its server, unread and unclosed
     gc.collect()
-    harness.provider.gate.tick()
+    harness.provider.runtime.gate.tick()
     assert 0 == harness.in_flight
 
 
@@ -159,7 +159,7 @@ def test_request_blocks_its_thread_until_a_slot_is_free():
     seen = []
     waiting = threading.Thread(target=lambda: seen.append(harness.request().read()))
     waiting.start()
-    while not harness.provider.gate.scheduler.backlog.count:
+    while not harness.provider.runtime.gate.scheduler.backlog.count:
         pass
     assert [] == seen
     first.close()
@@ -236,10 +236,10 @@ def test_stream_releases_its_slot_as_the_routes_hold_specifies():
     harness = AppHarness(app, routes=[{"path": "/first*", "hold": "first-byte"}, {"path": "/none*", "hold": "none"}])
     for path, held in (("/", [1, 1, 1]), ("/first", [1, 0, 0]), ("/none", [0, 0, 0])):
         response = harness.request(path)
-        assert (0 if path == "/" else 1) == harness.provider.streams.total()
+        assert (0 if path == "/" else 1) == harness.provider.runtime.streams.total()
         assert held == [harness.in_flight for _ in response.body], path
         response.close()
-        assert (0, 0) == (harness.in_flight, harness.provider.streams.total())
+        assert (0, 0) == (harness.in_flight, harness.provider.runtime.streams.total())
 
 
 class File:
@@ -339,7 +339,9 @@ def test_stalled_upload_that_blocks_others_is_disconnected():
     threads = [threading.Thread(target=upload, args=(server,), daemon=True) for server, _ in pairs]
     for number, thread in enumerate(threads):
         thread.start()
-        while len(harness.provider.transfers.blocked) + len(harness.provider.transfers.detached) <= number:
+        while (
+            len(harness.provider.runtime.transfers.blocked) + len(harness.provider.runtime.transfers.detached) <= number
+        ):
             pass
         harness.clock.advance(1.0)
     threads.append(threading.Thread(target=lambda: served.append(harness.request(key="other").read())))
@@ -348,7 +350,7 @@ def test_stalled_upload_that_blocks_others_is_disconnected():
         pass
     harness.clock.advance(60.0)
     while not served:  # however many ticks come before the upload that was closed has ended
-        harness.provider.gate.tick()
+        harness.provider.runtime.gate.tick()
     assert ([b"hello"], [b""]) == (served, arrived)
     for _, client in pairs:
         with client, contextlib.suppress(OSError):
@@ -405,7 +407,7 @@ def test_async_resolver_works_under_wsgi():
 
 def test_internal_error_fails_open(monkeypatch):
     harness = AppHarness()
-    monkeypatch.setattr(harness.provider.gate, "acquire", lambda *args: 1 / 0)
+    monkeypatch.setattr(harness.provider.runtime.gate, "acquire", lambda *args: 1 / 0)
     assert b"hello" == harness.request().read()
     assert ["LimiterFailed"] == [type(event).__name__ for event in harness.seen.events]
 
@@ -530,7 +532,7 @@ def test_uwsgi_and_mod_wsgi_thread_counts_are_detected(name, module, server, mon
 
 def limited(harness, window):
     """Set the adaptive limit to ``window``, and return the scheduler."""
-    scheduler = harness.provider.gate.scheduler
+    scheduler = harness.provider.runtime.gate.scheduler
     rules = protection_of(scheduler.pools["default"])
     rules.proof.is_confirmed = True
     adaptive = rules.adaptive
@@ -542,7 +544,7 @@ def limited(harness, window):
 
 def test_all_threads_may_run_until_the_adaptive_limit_applies():
     harness = AppHarness(max_concurrent=None, threads=32)
-    scheduler = harness.provider.gate.scheduler
+    scheduler = harness.provider.runtime.gate.scheduler
     assert (32, 10_000, 0) == (scheduler.pools["default"].limit, scheduler.max_queue_total, scheduler.reserved_backlog)
     limited(harness, 8)
     assert (32 - 8, 4) == (scheduler.max_queue_total, scheduler.reserved_backlog)
@@ -550,13 +552,13 @@ def test_all_threads_may_run_until_the_adaptive_limit_applies():
 
 def test_late_server_detection_updates_the_limit():
     harness = AppHarness(max_concurrent=None)
-    harness.provider.hosting.detect(frame_of(gunicorn("gthread", threads=32)))
-    assert 32 == harness.provider.gate.scheduler.pools["default"].limit
+    harness.provider.runtime.hosting.detect(frame_of(gunicorn("gthread", threads=32)))
+    assert 32 == harness.provider.runtime.gate.scheduler.pools["default"].limit
 
 
 def test_gevent_queue_is_capped_by_worker_connections():
     harness = AppHarness(max_concurrent=None)
-    harness.provider.hosting.detect(frame_of(gunicorn("gevent", worker_connections=80)))
+    harness.provider.runtime.hosting.detect(frame_of(gunicorn("gevent", worker_connections=80)))
     scheduler = limited(harness, 32)
     assert (80 - 32, 10) == (scheduler.max_queue_total, scheduler.reserved_backlog)
 
@@ -574,8 +576,8 @@ def test_gevent_queue_is_capped_by_worker_connections():
 def test_server_setting_that_defeats_the_queue_warns_once(kind, options, ids):
     harness = AppHarness(**{"max_concurrent": 8, **options})
     frame = frame_of(gunicorn(kind))
-    harness.provider.hosting.detect(frame)
-    harness.provider.hosting.detect(frame)
+    harness.provider.runtime.hosting.detect(frame)
+    harness.provider.runtime.hosting.detect(frame)
     assert ids == [event.id for event in harness.seen.events]
 
 
@@ -617,12 +619,12 @@ def test_queue_drains_one_second_before_the_grace_period_ends():
     harness = AppHarness()
     worker = gunicorn("gthread", graceful_timeout=10)
     worker.alive = True
-    harness.provider.hosting.detect(frame_of(worker))
+    harness.provider.runtime.hosting.detect(frame_of(worker))
     draining = []
     for after_s in (60.0, 0.0, 8.0, 1.0):
         harness.clock.advance(after_s)
-        harness.provider.gate.tick()
-        draining.append(harness.provider.gate.draining)
+        harness.provider.runtime.gate.tick()
+        draining.append(harness.provider.runtime.gate.draining)
         worker.alive = False
     assert [False, False, False, True] == draining
 
@@ -631,8 +633,8 @@ def test_queue_drains_one_second_before_the_grace_period_ends():
 @pytest.mark.parametrize("options", [{"threads": 1}, {"threads": 8, "max_concurrent": 2}], ids=["sync", "fixed"])
 def test_headers_announce_the_capacity_of_all_workers(options, workers):
     harness = AppHarness(**options)
-    harness.provider.hosting.count_processes = lambda: workers
-    harness.provider.gate.tick()
+    harness.provider.runtime.hosting.count_processes = lambda: workers
+    harness.provider.runtime.gate.tick()
     response = harness.request(key="acme")
     response.read()
     announced = {name.lower(): value for name, value in dict(response.headers).items()}["x-ezthrottle-max-concurrent"]

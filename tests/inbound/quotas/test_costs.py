@@ -270,7 +270,7 @@ async def test_with_one_quota_the_requests_to_all_routes_are_recorded():
     for path in ("/x", "/x", "/login"):
         await request(api, path=path)
 
-    assert [3] == [row.requests for row in usage_of(api.provider.quotas)]
+    assert [3] == [row.requests for row in usage_of(api.provider.runtime.accounting.quotas)]
 
 
 async def test_credit_refunds_a_customer_or_an_address():

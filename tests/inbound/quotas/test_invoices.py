@@ -312,9 +312,9 @@ def test_usage_that_a_worker_could_not_save_makes_the_report_fail(shop, monkeypa
         until(lambda: exit_code() == 1)
         if has_ended:
             shop.provider.close()
-            shop.provider.quotas.ledger._start_anew()
+            shop.provider.runtime.accounting.quotas.ledger._start_anew()
     if not has_ended:
-        shop.provider.quotas.ledger.flush()
+        shop.provider.runtime.accounting.quotas.ledger.flush()
     assert (int(has_ended), 0) == (exit_code(), exit_code("--month", "2031-02"))
 
 

@@ -352,7 +352,7 @@ def test_a_call_after_the_response_of_a_post_is_counted_and_fails_once_it_would_
 def test_other_requests_stay_on_the_fast_path(start):
     site = start()
     site.statuses(3)
-    assert not site.provider.quotas.active
+    assert not site.provider.runtime.accounting.quotas.active
 
 
 @pytest.mark.parametrize("is_async", [True, False])

@@ -99,7 +99,7 @@ def test_what_an_earlier_release_has_counted_stays_with_its_owner_and_counts_for
     for expected in ([2, 2, 6], [0, 0, 0]):
         with closing(Provider(tiers=TIERS, **earlier_store)) as provider:
             provider.usage("nobody")
-            provider.quotas.ledger.store.maintain(time.time())
+            provider.runtime.accounting.quotas.ledger.store.maintain(time.time())
             served = client_of(provider, alex_with("id"))
             assert expected == [served(user=7), served(organisation=8), served(user=8)]
             assert [("id:8", 2, 1), ("id:8", 4, 0), ("user:7", 2, 1), ("user:8", 6, 1)] == [

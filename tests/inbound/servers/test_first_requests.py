@@ -118,4 +118,4 @@ async def test_a_redis_that_does_not_answer_blocks_no_event_loop_and_is_waited_f
             assert not first.done()
 
             assert 200 == (await first).status
-            assert not provider.sync_thread.awaits_first_poll
+            assert not provider.runtime.redis.thread.awaits_first_poll

@@ -28,7 +28,7 @@ pytestmark = pytest.mark.unit
 def provider_in(self) -> Provider:
     """Return a provider that has looked for its server from within a method of ``self``."""
     provider = Provider()
-    provider.hosting.detect()
+    provider.runtime.hosting.detect()
     return provider
 
 
@@ -50,7 +50,7 @@ def test_gunicorn_exposes_its_queue_its_request_count_and_its_shutdown():
     assert worker.tpool is None
 
     with closing(worker.tmp), worker.get_thread_pool() as worker.tpool:
-        server = provider_in(worker).hosting.server
+        server = provider_in(worker).runtime.hosting.server
         assert 0 == server.queue_length()
 
     worker.nr += 1
@@ -63,7 +63,7 @@ def test_gunicorn_exposes_its_queue_its_request_count_and_its_shutdown():
 
 def test_waitress_exposes_its_queue_and_its_shutdown():
     dispatcher = ThreadedTaskDispatcher()
-    server = provider_in(waitress_task(task_dispatcher=dispatcher)).hosting.server
+    server = provider_in(waitress_task(task_dispatcher=dispatcher)).runtime.hosting.server
 
     dispatcher.add_task(object())
     assert 1 == server.queue_length()
@@ -76,13 +76,13 @@ def test_waitress_exposes_its_queue_and_its_shutdown():
 @pytest.mark.parametrize("make_server", [bare_gunicorn_worker, waitress_task])
 def test_server_without_its_internals_has_an_unknown_wait_and_never_drains(make_server):
     provider = provider_in(make_server())
-    assert provider.hosting.has_thread_pool
-    assert provider.server_queue.measure(0.0, {}) is None
-    assert not provider.hosting.must_drain(0.0)
+    assert provider.runtime.hosting.has_thread_pool
+    assert provider.runtime.server_queue.measure(0.0, {}) is None
+    assert not provider.runtime.hosting.must_drain(0.0)
 
 
 def test_server_without_its_settings_is_unknown():
-    assert provider_in(object.__new__(ThreadWorker)).hosting.server is None
+    assert provider_in(object.__new__(ThreadWorker)).runtime.hosting.server is None
 
 
 def test_arrival_time_is_unknown_without_the_socket_of_waitress():
@@ -132,7 +132,7 @@ def test_client_counts_as_connected_without_the_private_items_of_a_queue():
 def test_the_timeout_of_uwsgi_is_read_as_uwsgi_reads_it(monkeypatch, harakiri, timeout_s):
     monkeypatch.setitem(sys.modules, "uwsgi", SimpleNamespace(cores=4, opt={"harakiri": harakiri}))
     monkeypatch.setattr(sys, "argv", [])
-    server = provider_in(None).hosting.server
+    server = provider_in(None).runtime.hosting.server
     assert (4, timeout_s) == (server.threads, server.timeout_s)
 
 
@@ -157,7 +157,7 @@ def test_an_odd_module_of_a_server_fails_no_request(monkeypatch, caplog, name, m
         patch.setattr(worker_count, "_count_by_pid", {})
         app = WSGIFairQueue(demo_app)
         app(environ, lambda status, *_: statuses.append(status)).close()
-        assert 1 == app.provider.hosting.processes
+        assert 1 == app.provider.runtime.hosting.processes
     assert ["200 OK"] == statuses
     assert "ERROR" not in caplog.text
 
@@ -166,10 +166,10 @@ def test_an_odd_module_of_a_server_fails_no_request(monkeypatch, caplog, name, m
 def test_server_with_odd_settings_is_unknown(threads, grace_s):
     worker = bare_gunicorn_worker()
     worker.cfg = SimpleNamespace(threads=threads, graceful_timeout=grace_s)
-    assert provider_in(worker).hosting.server is None
+    assert provider_in(worker).runtime.hosting.server is None
 
 
 def test_server_whose_internals_raise_has_an_unknown_wait_and_never_drains():
     provider = provider_in(waitress_task(task_dispatcher=Unreadable()))
-    assert provider.server_queue.measure(0.0, {}) is None
-    assert not provider.hosting.must_drain(0.0)
+    assert provider.runtime.server_queue.measure(0.0, {}) is None
+    assert not provider.runtime.hosting.must_drain(0.0)

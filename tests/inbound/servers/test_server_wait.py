@@ -28,7 +28,7 @@ def test_wait_before_accept_is_read_from_the_kernel():
         time.sleep(0.1)
         with listener.accept()[0] as connection:
             connection.recv(100)
-            wait_s = Provider(threads=1).server_queue.measure(0.0, {"gunicorn.socket": connection})
+            wait_s = Provider(threads=1).runtime.server_queue.measure(0.0, {"gunicorn.socket": connection})
     assert 0.08 <= wait_s <= time.monotonic() - sent_at + 0.02
 
 
@@ -65,7 +65,7 @@ def test_a_kernel_that_fills_in_nothing_is_not_believed(read):
 @pytest.mark.parametrize("write", [lambda at: str(int(at * 1e6)), lambda at: at], ids=["microseconds", "seconds"])
 def test_wait_is_read_from_mod_wsgi(write):
     environ = {"mod_wsgi.request_start": write(time.time() - 100.25)}
-    assert 100.2 < Provider(threads=4).server_queue.measure(0.0, environ) < 160
+    assert 100.2 < Provider(threads=4).runtime.server_queue.measure(0.0, environ) < 160
 
 
 def test_wait_estimate_follows_queue_length_and_is_capped_by_queue_age():

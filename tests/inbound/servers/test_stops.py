@@ -159,7 +159,7 @@ def test_the_last_write_waits_longer_for_other_workers(tmp_path):
     path = tmp_path / "usage.db"
     worker = Provider(usage_db=str(path), resolve=Customer)
     serve(worker, ["acme"])
-    worker.quotas.ledger.flush()
+    worker.runtime.accounting.quotas.ledger.flush()
     serve(worker, ["acme"])
     with closing(sqlite3.connect(path, isolation_level=None, check_same_thread=False)) as other:
         other.execute("BEGIN IMMEDIATE")

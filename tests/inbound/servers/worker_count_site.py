@@ -16,7 +16,7 @@ provider = Provider()
 
 
 def response_body() -> bytes:
-    return f"{os.getpid()} {provider.hosting.processes}".encode()
+    return f"{os.getpid()} {provider.runtime.hosting.processes}".encode()
 
 
 def wsgi_app(environ: dict[str, Any], start_response: Callable[..., Any]) -> Iterable[bytes]:

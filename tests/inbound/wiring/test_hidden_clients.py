@@ -44,7 +44,7 @@ def test_only_a_private_address_that_forwards_for_several_anonymous_clients_is_n
     provider = Provider(**options)
     caplog.clear()
     for number in range(2, 250):
-        provider.identify(scope_of(peer, x_forwarded_for=forwarded.format(number), x_api_key="key"))
+        provider.runtime.identity.identify(scope_of(peer, x_forwarded_for=forwarded.format(number), x_api_key="key"))
     assert [proxy] * bool(proxy) == [line.split()[1] for line in caplog.messages if line.startswith("W010")]
 
 

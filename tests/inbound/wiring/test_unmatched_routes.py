@@ -47,7 +47,7 @@ def warnings_after(monkeypatch, caplog):
 
     def wait(provider, seconds=60):
         for now in range(seconds):
-            provider.wiring.on_tick(provider.gate.clock() + now)
+            provider.runtime.wiring.on_tick(provider.runtime.gate.clock() + now)
         return [line for line in caplog.messages if line.startswith("W064")]
 
     return wait
@@ -232,7 +232,7 @@ def test_a_large_app_is_checked_a_little_in_each_tick(warnings_after, shortest_s
     for number in range(990, 1000):
         post(app, f"/api/acme/kind{number}")
 
-    calls = [calls_in(provider.wiring.on_tick, provider.gate.clock() + now) for now in range(100)]
+    calls = [calls_in(provider.runtime.wiring.on_tick, provider.runtime.gate.clock() + now) for now in range(100)]
     assert max(calls) < 20_000
     assert count == len(warnings_after(provider, seconds=0))
 

@@ -234,7 +234,9 @@ class Service:
     @property
     def known_waits(self):
         """The number of requests that have told the queue that they wait at the pool."""
-        return sum(protection_of(pool).app_pool_waits.waiting for pool in self.provider.gate.scheduler.pools.values())
+        return sum(
+            protection_of(pool).app_pool_waits.waiting for pool in self.provider.runtime.gate.scheduler.pools.values()
+        )
 
     async def flood(self, path="/hold", number=SIZE):
         """Let a customer ask for all places, and wait until it has what it gets."""

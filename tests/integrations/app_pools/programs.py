@@ -85,8 +85,8 @@ def semaphore_in_dependency(switch):
     async def serve(threads):
         provider = Provider(max_concurrent=1_000, **({} if switch == "off" else {switch: False}))
         if switch == "off":
-            provider.is_off = True
-            provider.configure(provider.config)
+            provider.runtime.current.is_off = True
+            provider.runtime.configure(provider.config)
         gpu = FairSemaphore(2)
 
         def permit():

@@ -262,7 +262,10 @@ async def test_a_forked_process_does_not_count_the_places_of_its_parent(serve):
     service = await serve()
     await service.flood()
     if not (child := os.fork()):
-        os._exit(service.provider.app_pools()[0].in_use + service.provider.app_pools()[0].waiting)
+        os._exit(
+            service.provider.runtime.app_pools.snapshots()[0].in_use
+            + service.provider.runtime.app_pools.snapshots()[0].waiting
+        )
     assert (child, 0) == await asyncio.to_thread(os.waitpid, child, 0)
 
 

@@ -33,7 +33,7 @@ class Site:
         self._handlers = {}
         self._customers = count()
         self.app = ASGIFairQueue(self._handle, clock=self._clock, trust_keys=True, max_concurrent=1000)
-        self.app.provider.cpu_s = lambda: nan
+        self.app.provider.runtime.cpu_s = lambda: nan
 
     async def _handle(self, scope, receive, send):
         if self.responds_first:

@@ -25,14 +25,14 @@ async def test_the_first_wave_of_a_new_key_is_shown_under_its_customer(named, ex
     app = ASGIFairQueue(export, clock=clock)
     requests = [Exchange("/export", key=b"new key").start(app) for _ in range(7)]
     try:
-        await soon(lambda: any(one.waiting for one in app.provider.app_pools()))
-        assert [] == app.provider.occupations(clock())
+        await soon(lambda: any(one.waiting for one in app.provider.runtime.app_pools.snapshots()))
+        assert [] == app.provider.runtime.occupations(clock())
         clock.advance(3.0)
 
         # The request that waits has not been authenticated, but has the same key.
-        [holder] = app.provider.app_pools()[0].holders
+        [holder] = app.provider.runtime.app_pools.snapshots()[0].holders
         assert (True, 6, 1) == (holder.customer.startswith(expected), holder.held, holder.waiting)
-        [headline] = app.provider.occupations(clock())
+        [headline] = app.provider.runtime.occupations(clock())
         assert (holder.customer, "GET /export", 6, 3.0) == headline[:4]
     finally:
         release.set()

@@ -133,8 +133,8 @@ async def app(scope, receive, send):
 async def main():
     pools = {"slow": {"max_concurrent": 50}}
     queue = ASGIFairQueue(app, state_dir=sys.argv[1], pools=pools, routes=[{"path": "/items", "pool": sys.argv[2]}])
-    queue.provider.hosting.count_processes = lambda: 2
-    rules = queue.provider.gate.scheduler.pools[sys.argv[2]].protection
+    queue.provider.runtime.hosting.count_processes = lambda: 2
+    rules = queue.provider.runtime.gate.scheduler.pools[sys.argv[2]].protection
     while True:
         await Exchange("/items", key=b"quiet").through(queue)
         await asyncio.sleep(0.01)

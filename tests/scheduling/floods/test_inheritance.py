@@ -42,7 +42,7 @@ def quiet_slowdown(simulation, since_s=RELOAD_AT_S + 5.0):
 
 
 def rules_of(simulation):
-    return protection_of(simulation.providers[0].gate.scheduler.pools["default"])
+    return protection_of(simulation.providers[0].runtime.gate.scheduler.pools["default"])
 
 
 @pytest.mark.parametrize("workers", [1, 3])
@@ -56,7 +56,7 @@ def test_control_a_program_without_a_server_or_a_state_dir_takes_the_script_for_
 
 def test_a_flooder_is_known_again_under_another_random_secret(tmp_path, monkeypatch):
     secrets = (bytes([number]) * 32 for number in range(9))
-    monkeypatch.setattr("ezthrottle_provider.inbound.components.secret_of", lambda config: next(secrets))
+    monkeypatch.setattr("ezthrottle_provider.inbound.identification.secret_of", lambda config: next(secrets))
     assert quiet_slowdown(deployed(tmp_path, QUIET, flood(), queue={"secret": None})) < 2.0
 
 

@@ -190,7 +190,7 @@ def test_the_dashboard_and_the_alert_show_the_wait_and_who_causes_it(monkeypatch
         scenario = flood(workers=1, threads=2)
         scenario.seconds = 10.0  # so that the simulation stops during the flood
         (provider,) = scenario.run({**with_weights(flood=1), "shed_floods": sheds}).providers
-        finding = provider.monitor.findings[0]
+        finding = provider.runtime.monitor.findings[0]
         assert finding.text.startswith("flood sends far more than its share, on GET /")
         assert "; requests wait about" in finding.text
         levels[sheds] = finding.level
