@@ -14,7 +14,6 @@ from typing import Final
 
 from ezthrottle_provider.config import InboundConfig
 from ezthrottle_provider.customers import Customer
-from ezthrottle_provider.headers import NESTED_CALL
 from ezthrottle_provider.internal.request_keys import hash_key
 from ezthrottle_provider.ledger.steps import storable
 from ezthrottle_provider.roster.records import Profile
@@ -28,7 +27,7 @@ from .identity.nested_calls import NestedCallSigner
 from .naming import UserNames
 from .reporting import Reporter
 from .routes import RoutePolicy
-from .scope import EnvironHeaders, Scope, User
+from .scope import Scope, User
 from .servers.dispatcher import THIS_SERVER
 from .servers.host import Hosting
 from .worker_secret import secret_of
@@ -116,11 +115,7 @@ class Identification:
 
     def is_nested_call(self, scope: Scope) -> bool:
         """Return whether a request is a signed call of the API to itself, whose outer request holds a slot."""
-        headers = scope["headers"]
-        # Searching converts all WSGI headers, which would be a fifth of our work for a rejection.
-        if type(headers) is EnvironHeaders and headers.get(NESTED_CALL) is None:
-            return False
-        return self.nested_signer.verify(headers) is not None
+        return self.nested_signer.verify(scope["headers"]) is not None
 
     def with_holder(self, policy: RoutePolicy, caller: Caller, scope: Scope) -> RoutePolicy:
         """Return a policy whose ``limits`` also hold for a request's credential, if the app names its customers."""

@@ -104,7 +104,7 @@ class Queueing:
         if ticket.state is _GRANTED:
             return ticket
 
-        if identity.is_nested_call(scope):
+        if identity.nested_signer.verify(scope["headers"]) is not None:
             gate.force_grant(ticket)
         elif ticket.state is _WAITING and self._current.rollout is not None:
             # In a rollout, a customer within its fair share need not wait.

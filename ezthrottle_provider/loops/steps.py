@@ -6,7 +6,7 @@ The work is a generator. It yields a number to sleep for that many seconds, or s
 from __future__ import annotations
 
 import time
-from collections.abc import Generator
+from collections.abc import Awaitable, Callable, Generator
 from typing import Protocol
 
 from . import Signal
@@ -17,7 +17,7 @@ class Waitable(Protocol):
 
     def block(self) -> None: ...
 
-    async def wait(self) -> None: ...
+    def wait(self) -> Awaitable[object]: ...
 
 
 type Steps[T] = Generator[float | Waitable, None, T]
@@ -39,7 +39,8 @@ def run_blocking[T](steps: Steps[T]) -> T:
         steps.close()
 
 
-async def run_async[T](steps: Steps[T]) -> T:
+async def run_async[T](steps: Steps[T], *, on_error: Callable[[Exception], T] | None = None) -> T:
+    """``on_error`` gets an exception of the work or of its wait, and returns the result instead."""
     try:
         while True:
             step = next(steps)
@@ -51,5 +52,10 @@ async def run_async[T](steps: Steps[T]) -> T:
     except StopIteration as stop:
         result: T = stop.value
         return result
+    except Exception as error:
+        if on_error is None:
+            raise
+        steps.close()
+        return on_error(error)
     finally:
         steps.close()

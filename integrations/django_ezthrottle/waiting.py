@@ -24,8 +24,8 @@ from django.http import HttpRequest
 
 from ezthrottle_provider.inbound.middleware import limit_checks
 from ezthrottle_provider.inbound.middleware.admission import RUNNING_REQUEST
-from ezthrottle_provider.inbound.middleware.asgi import acquire
-from ezthrottle_provider.inbound.middleware.blocking_admission import BlockingAdmission, EarlyAdmission
+from ezthrottle_provider.inbound.middleware.blocking_admission import BlockingAdmission
+from ezthrottle_provider.inbound.middleware.sequence import acquire
 from ezthrottle_provider.inbound.middleware.wait_reports import note_waits
 from ezthrottle_provider.inbound.refusals import Refusal
 from ezthrottle_provider.inbound.routes import RoutePolicy
@@ -89,6 +89,29 @@ def _may_wait_early(runtime: Runtime, request: HttpRequest, scope: Scope) -> boo
     if (outer is not None and outer.is_running) or runtime.identity.is_nested_call(scope):
         return False
     return not runtime.current.policies.for_scope(scope).may_bypass
+
+
+class EarlyAdmission(BlockingAdmission):
+    """Only waits for a slot, for a given caller. A later admission takes over its ticket, and does all the rest.
+
+    So the app sees no ticket meanwhile, nothing is charged to a quota, and a rejected ticket is not reported yet.
+    """
+
+    __slots__ = ()
+    only_waits = True
+
+    def __init__(self, runtime: Runtime, scope: Scope, policy: RoutePolicy, caller: Caller) -> None:
+        super().__init__(runtime, scope, policy)
+        self.caller = caller
+
+    def make_current(self) -> None:
+        """Do nothing: the app's pools count the request as they do one that has not queued yet."""
+
+    def _check_limits(self, now: float, caller: Caller) -> None:
+        return None
+
+    def refuse(self, refusal: Refusal) -> Refusal:
+        return refusal
 
 
 class Arrival:
@@ -191,7 +214,7 @@ class Arrival:
             self._leave()
             return
 
-        admission.early_wait = self
+        admission.earlier_wait = self
         if self._early is not None:
             admission.continue_from(self._early)
 
@@ -229,7 +252,7 @@ class Arrival:
         is_newly_named = expected_caller.account.startswith("ip:") and not caller.account.startswith("ip:")
         return caller.account == expected_caller.account or (is_newly_named and self._runtime.identity.learns_customers)
 
-    def hand_over(self) -> Ticket | Refusal | None:
+    def hand_over(self, now: float, caller: Caller, policy: RoutePolicy) -> Ticket | Refusal | None:
         """Give up the result of the early wait. None means that the request has yet to queue."""
         early, self._early = self._early, None
         result = None if early is None else self._refusal or early.ticket

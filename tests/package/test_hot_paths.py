@@ -169,7 +169,7 @@ def test_request_of_a_customer_from_the_long_tail_stays_within_its_call_budget(o
             await serve(measured)
         return sum(count for code, count in calls.items() if "/testing/" not in code.co_filename) / len(measured)
 
-    traffic = Traffic(customers=1_000, per_s=100.0, quota_per_minute=1_200)
+    traffic = Traffic(customers=1_000, per_s=100.0, quota_per_minute=1_200, new_part=0.0)
     senders = traffic.senders()
     clock = FakeClock()
     options = {"redis_url": own_server.url, "secret": "a secret that is long enough to pass"}

@@ -12,6 +12,7 @@ from random import Random
 from typing import Final, NamedTuple
 
 from ezthrottle_provider.inbound.concurrency.slow_clients import SMALL_BODY, Transfer
+from ezthrottle_provider.inbound.middleware.response import Response
 from ezthrottle_provider.instrumentation import CapacityFound, Hinted
 from ezthrottle_provider.replay import simulation
 from ezthrottle_provider.replay.simulation import Outcome, SimulatedRequest, model
@@ -153,10 +154,15 @@ class Process(model.Process):
         if request in self._statements:
             self._statements.pop(request).end(self.provider.runtime.gate.clock())
 
+    def _response_of(self, request):
+        response = Response(request.admission)
+        response.bytes_sent = int(request.admission.ticket is not None and request.admission.ticket.first_byte_s < inf)
+        return response
+
     def send_first_byte(self, request):
         if request.admission is not None:
             _respond(request, 200)
-            request.admission.begin_send(1)
+            self._response_of(request).begin_send(1)
 
     def fail(self, request):
         """Answer with a 500. To its client, that is as good as a rejection."""
@@ -175,7 +181,7 @@ class Process(model.Process):
             self.fail(request)
         elif request.sent.download_s:
             if request.admission is not None:
-                request.admission.begin_send(SMALL_BODY)  # the smallest size that is tracked as a download
+                self._response_of(request).begin_send(SMALL_BODY)  # the smallest size that is tracked as a download
             self.loop.at(self.loop.now + request.sent.download_s, super().finish, request)
         else:
             super().finish(request)

@@ -13,8 +13,7 @@ import msgspec
 from msgspec import Raw
 
 from ezthrottle_provider.gateway.forwarding import GatewayError
-from ezthrottle_provider.inbound.middleware.asgi import App
-from ezthrottle_provider.inbound.scope import Message, Receive, Scope, Send
+from ezthrottle_provider.inbound.scope import App, Message, Receive, Scope, Send
 
 from .merging import DocumentMerger, StreamMerger, error_event
 from .model_call import INVALID_JSON, MAX_ITEMS, MODEL_CALL, BodyMemory, ModelCall

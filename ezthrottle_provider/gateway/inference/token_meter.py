@@ -8,9 +8,8 @@ from functools import lru_cache
 from typing import Final
 
 from ezthrottle_provider.gateway.forwarding import GatewayError
-from ezthrottle_provider.inbound.middleware.asgi import App
 from ezthrottle_provider.inbound.runtime import Runtime
-from ezthrottle_provider.inbound.scope import COST, Message, Receive, Scope, Send, ticket_of
+from ezthrottle_provider.inbound.scope import COST, App, Message, Receive, Scope, Send, ticket_of
 
 from .model_call import MODEL_CALL, BodyMemory, ModelCall
 from .models import INFERENCE

@@ -43,12 +43,16 @@ class AsgiRequest(Admission):
     """An HTTP request to an ASGI app. Pass ``send`` to the app, and always call ``close`` afterwards."""
 
     __slots__ = (
-        "_headers", "_is_rejecting", "app", "has_trailers", "hold", "is_replaced", "outer", "routes", "server_send",
+        "_headers", "_is_rejecting", "app", "bytes_sent", "content_length", "dependencies", "has_trailers", "hold",
+        "is_replaced", "outer", "routes", "server_send",
     )  # fmt: skip
 
     receive: Receive
-    hold: str  # the policy's, unless the handler overrides it; set by ``_start_streaming``, as is ``has_trailers``
+    # ``_start_streaming`` sets these:
+    hold: str  # the policy's, unless the handler overrides it
     has_trailers: bool
+    bytes_sent: int
+    content_length: float  # with that many bytes, the client has the whole body
 
     def __init__(
         self, runtime: Runtime, app: Any, routes: AppRoutes, outer: Scope, receive: Receive, send: Send
@@ -72,6 +76,7 @@ class AsgiRequest(Admission):
         self.routes = routes
         self.receive = receive
         self.server_send = send
+        self.dependencies: YieldDependencies | None = None  # set if a limit covers any
         self.is_replaced = False  # a refusal has been sent in place of the app's response
         self._is_rejecting = False
         self._headers: Sequence[tuple[bytes, bytes]] = ()  # of the response
@@ -92,8 +97,8 @@ class AsgiRequest(Admission):
         if kind == "http.response.body":
             if self.download is not None or message.get("more_body") or len(message.get("body", b"")) >= SMALL_BODY:
                 return self._send_chunk(ticket, message)
-            if self.dependencies is not None and self._dependencies_keep_slot(ticket):
-                return self._send_before_dependencies_end(ticket, message)
+            if self.dependencies is not None and self._is_slot_kept_for(self.dependencies, ticket):
+                return self._send_before_end_of(self.dependencies, ticket, message)
             # A small, complete body: the server buffers it without waiting for the client, so release the slot now.
             runtime = self.runtime
             if runtime.accounting.has_custom_costs:
@@ -186,23 +191,21 @@ class AsgiRequest(Admission):
 
         has_bytes = message.get("body") or kind != "http.response.body"
         if has_bytes and ticket.first_byte_s == inf:
-            self.note_first_byte()
-        if is_last and self.dependencies is not None and self._dependencies_keep_slot(ticket):
-            return self._send_before_dependencies_end(ticket, message)
+            ticket.first_byte_s = self.runtime.gate.clock() - ticket.granted_at
+        if is_last and self.dependencies is not None and self._is_slot_kept_for(self.dependencies, ticket):
+            return self._send_before_end_of(self.dependencies, ticket, message)
         if is_last or (has_bytes and self.hold == "first-byte"):
             self.runtime.queueing.finish(ticket, self.scope)
             return self.server_send(message)
         return download.send(self.server_send, message)
 
-    def _dependencies_keep_slot(self, ticket: Ticket) -> bool:
+    def _is_slot_kept_for(self, dependencies: YieldDependencies, ticket: Ticket) -> bool:
         """Return whether the slot stays in use after the last message (``yield_dependencies.py``)."""
         policy: Any = ticket.request_class  # a RoutePolicy
         hold: str = self.scope.get(HOLD) or policy.hold
-        dependencies: YieldDependencies = self.dependencies
         return hold == "body" and dependencies.need_slot
 
-    def _send_before_dependencies_end(self, ticket: Ticket, message: Message) -> Awaitable[None]:
-        dependencies: YieldDependencies = self.dependencies
+    def _send_before_end_of(self, dependencies: YieldDependencies, ticket: Ticket, message: Message) -> Awaitable[None]:
         self.note_answered()
         release = partial(self.runtime.queueing.finish, ticket, self.scope)
         return dependencies.send_last(self.server_send, message, release, is_small=self.download is None)
@@ -213,6 +216,8 @@ class AsgiRequest(Admission):
         hold = self.scope.get(HOLD)
         self.hold = hold if hold is not None else policy.hold
         self.has_trailers = False
+        self.bytes_sent = 0
+        self.content_length = inf
         for name, value in self._headers:
             if name.lower() == b"content-length" and value.isdigit():
                 self.content_length = int(value)

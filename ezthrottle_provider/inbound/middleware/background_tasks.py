@@ -10,20 +10,13 @@ import sys
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
 from functools import cache, wraps
-from typing import Any, Final
+from typing import Any
 
-from ezthrottle_provider.inbound.refusals import Refusal
 from ezthrottle_provider.loops import Signal
-from ezthrottle_provider.monitor.formatting import display_name
-from ezthrottle_provider.scheduling import UNENFORCED_POOL, Caller
+from ezthrottle_provider.scheduling import UNENFORCED_POOL
 
-from . import limit_checks
 from .admission import RUNNING_REQUEST, Admission
-
-_BACKLOG_IS_FULL: Final = (
-    "too many background tasks of {} wait for the max_concurrent of its tier, so requests that add further ones are "
-    "rejected: move this work to a job queue, or give the route a quota"
-)
+from .asgi_request import AsgiRequest
 
 _is_in_task: ContextVar[bool] = ContextVar("ezthrottle_background_task", default=False)
 
@@ -35,19 +28,6 @@ def watch_background_tasks() -> None:
         _wrap_once(task_class)
 
 
-def check_task_backlog(admission: Admission, caller: Caller) -> Refusal | None:
-    """Return a refusal if a request would add to a full backlog of tasks."""
-    runtime = admission.runtime
-    if not runtime.gate.tasks.is_full(caller.account, admission.policy.route):
-        return None
-    if runtime.identity.is_nested_call(admission.scope) or not runtime.current.is_enforced(caller, admission.policy):
-        return None
-
-    who = display_name(caller.account, runtime.identity.name_of(caller.account))
-    runtime.reporter.warn_once("W046", _BACKLOG_IS_FULL.format(who))
-    return limit_checks.reject(runtime, caller, admission.policy, "fair_share", runtime.current.config.max_wait)
-
-
 @cache
 def _wrap_once(task_class: Any) -> None:
     run = task_class.__call__
@@ -55,7 +35,7 @@ def _wrap_once(task_class: Any) -> None:
     @wraps(run)
     async def call(self: Any) -> None:
         request = RUNNING_REQUEST.get()
-        if request is not None and request.dependencies is not None:
+        if isinstance(request, AsgiRequest) and request.dependencies is not None:
             request.dependencies.on_background_task()
 
         # A task may await other tasks, or call its app within the process. Those must not wait for it.

@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any, Final
 from weakref import ref
 
-from ezthrottle_provider.inbound.concurrency.slow_clients import UploadStream
+from ezthrottle_provider.inbound.concurrency.slow_clients import Transfer, UploadStream
 from ezthrottle_provider.inbound.concurrency.worker_cap import WorkerCap, names_of
 from ezthrottle_provider.inbound.refusals import Refusal
 from ezthrottle_provider.inbound.routes import RoutePolicy
@@ -21,30 +22,35 @@ from ezthrottle_provider.inbound.scope import (
     Scope,
     reported_customer,
 )
-from ezthrottle_provider.inbound.servers.connections import wsgi_disconnect_check
+from ezthrottle_provider.inbound.servers.connections import wsgi_disconnect_check, wsgi_hang_up
 from ezthrottle_provider.inbound.servers.dispatcher import Handover
 from ezthrottle_provider.loops.steps import run_blocking
 from ezthrottle_provider.scheduling import Caller, State, Ticket
 from ezthrottle_provider.scheduling.protection.shedding.shedder import NOTICEABLE_WAIT_S
 
 from . import limit_checks, wait_reports
-from .admission import RUNNING_REQUEST, Admission
+from .admission import RUNNING_REQUEST, Admission, WayIn
 from .early_rejection import EarlyRejection, early_rejection_of
+from .sequence import admit
 
 _GRANTED: Final = State.GRANTED
-_WAITING: Final = State.WAITING
 
 
 class BlockingAdmission(Admission):
     """Waits for its slot by blocking its thread."""
 
-    __slots__ = ("_environ", "_has_left_server", "_in_table", "_may_have_waited", "_outer", "_watched_since")
+    __slots__ = (
+        "_environ", "_has_left_server", "_in_table", "_may_have_waited", "_outer", "_watched_since", "handover",
+        "upload",
+    )  # fmt: skip
 
     def __init__(self, runtime: Runtime, scope: Scope, policy: RoutePolicy | None = None) -> None:
         super().__init__(runtime, scope, policy)
-        self._environ: Mapping[str, Any] | None = None  # while it ``charge``s
+        self._environ: Mapping[str, Any] | None = None  # during ``acquire``
+        self.handover: Handover | None = None  # set if the request has queued in a dispatcher
+        self.upload: Transfer | None = None
         self._may_have_waited = True  # for long enough that its client may have left
-        self._has_left_server = False  # an ``EarlyAdmission`` has measured its wait there
+        self._has_left_server = False  # an earlier admission has measured its wait there
         self._watched_since: float | None = None  # when it left the server's queue, if that queue is being watched
         self._in_table: tuple[WorkerCap, bytes] | None = None  # on a sync worker, with its names there
         # The request for which the thread ran before this one. If tests never close their responses, a strong reference
@@ -68,7 +74,7 @@ class BlockingAdmission(Admission):
         if is_stand_in or outer.is_running:
             self._outer = ref(outer)
 
-    def continue_from(self, early: EarlyAdmission) -> None:
+    def continue_from(self, early: BlockingAdmission) -> None:
         """Take over what an early admission knows of the server. The wait in our queue must not count as one there."""
         self._has_left_server = True
         self._may_have_waited = early._may_have_waited
@@ -81,104 +87,83 @@ class BlockingAdmission(Admission):
 
         The WSGI ``environ`` tells how long the request has waited in the server, and whether its client has left.
         """
-        runtime = self.runtime
         self.make_current()
+        # The environ may refer to this object, which therefore does not keep it.
+        self._environ = environ
         try:
             if HANDOVER in environ:
-                self._handover = environ[HANDOVER].value
-                self._handover.begin(runtime, self.policy)
-            if self.bypasses_queue():
-                return None
-            if not runtime.lifecycle.started:
-                runtime.lifecycle.start_blocking()
-            # An operator's changes hold from a worker's first request.
-            if runtime.controls.files.awaits_first_poll:
-                runtime.controls.files.poll(runtime.gate.clock())
-            if runtime.redis.thread is not None and runtime.redis.thread.awaits_first_poll:
-                runtime.redis.thread.wait_for_first_poll()
-
-            monkey = sys.modules.get("gevent.monkey")
-            if monkey is not None and monkey.is_module_patched("threading") and self._handover is None:
-                runtime.gate.loops.note_greenlet_request()
-
-            result = self.enter_from_server(environ)
-            if isinstance(result, Refusal):
-                return self.refuse(result)
-
-            # With no more threads than slots, requests wait in the server for a thread, and the client may have left.
-            queues_in_server = runtime.hosting.queues_in_server or self._watched_since is not None
-            if result.state is _WAITING or (queues_in_server and runtime.current.enforce and self._may_have_waited):
-                self._wait(result, environ)
+                self.handover = environ[HANDOVER].value
+                self.handover.begin(self.runtime, self.policy)
+            return run_blocking(admit(self, in_loop=False))
         except Exception as error:  # a bug in the limiter must never take the API down
             self.fail_open(error)
             return None
-
-        refusal = self.after_wait()
-        if not self.must_charge:
-            return refusal
-        # The environ may refer to this object.
-        self._environ = environ
-        try:
-            return run_blocking(self.charge())
         finally:
             self._environ = None
 
     def disconnect_check(self) -> Callable[[], bool] | None:
         return super().disconnect_check() if self._environ is None else wsgi_disconnect_check(self._environ)
 
-    def _wait(self, ticket: Ticket, environ: Mapping[str, Any]) -> None:
-        gate = self.runtime.gate
-        self.is_disconnected = wsgi_disconnect_check(environ)
-        gate.wait_blocking(ticket, self.is_disconnected)
-        if ticket.state is _GRANTED and gate.loops.batches is not None:
-            # On a busy loop, the time since the grant has gone to other greenlets.
-            ticket.granted_at = gate.clock()
+    def has_queued_in_server(self) -> bool:
+        # With no more threads than slots, requests wait in the server for a thread.
+        queues_in_server = self.runtime.hosting.queues_in_server or self._watched_since is not None
+        return queues_in_server and self.runtime.current.enforce and self._may_have_waited
 
-    def _enter_handed_over(self, handover: Handover) -> Ticket | Refusal:
+    def arrive(self) -> WayIn | Refusal:
+        """Measure the request's wait in the server. That comes before the search for its caller, which may wait too."""
+        environ = self._environ
+        if environ is None:
+            return self.enter
+        if self.handover is not None:
+            return self._arrive_from_dispatcher(self.handover)
+
         runtime = self.runtime
-        if handover.refusal is not None:
-            wait_reports.note_dispatcher_wait(self, handover)
-            return handover.refusal
-
-        caller = self.caller = runtime.identity.identify(self.scope) or runtime.identity.resolve_blocking(self.scope)
-        if handover.waited_s:
-            wait_reports.note_dispatcher_wait(self, handover)
-        result = self.enter(caller)
-        if not isinstance(result, Refusal) and (rate := handover.on_ticket(result)) is not None:
-            runtime.header_builder.announce(result, rate)
-        return result
-
-    def enter_from_server(self, environ: Mapping[str, Any]) -> Ticket | Refusal:
-        """Identify the caller of a WSGI request and ``enter``, unless the request is shed as part of a flood."""
-        if self._handover is not None:
-            return self._enter_handed_over(self._handover)
+        monkey = sys.modules.get("gevent.monkey")
+        if monkey is not None and monkey.is_module_patched("threading"):
+            runtime.gate.loops.note_greenlet_request()
         if self._has_left_server:
-            return self.enter(self._identify_on_route())
+            return lambda caller: self.enter(self._on_route(caller))
 
-        runtime = self.runtime
         queue = runtime.server_queue
         now = runtime.gate.clock()
         early = early_rejection_of(environ) if queue.shedder.is_watching else None
         if early is not None and early.is_judged:
-            return self._enter_watched(now, self._identify_on_route())
+            return lambda caller: self._enter_watched(now, self._on_route(caller))
 
         wait_s = queue.measure(now, environ)
         if wait_s is None:
             if queue.may_warn:
                 queue.warn_if_unprotected(runtime.current.config)
         elif wait_s >= NOTICEABLE_WAIT_S or queue.shedder.is_watching:
-            return self._enter_or_shed(now, wait_s, early)
+            self._server_wait_s = wait_s
+            return partial(self._enter_or_shed, now, early)
         else:
             self._may_have_waited = False
+        return partial(self._enter_calm, now)
 
-        caller = self.caller or runtime.identity.identify(self.scope) or runtime.identity.resolve_blocking(self.scope)
-        queue.shedder.history.append((now, caller))
-        return self._enter_worker(now, caller) if runtime.hosting.is_sync_worker else self.enter(caller)
+    def _arrive_from_dispatcher(self, handover: Handover) -> WayIn | Refusal:
+        if handover.refusal is not None:
+            wait_reports.note_dispatcher_wait(self, handover)
+            return handover.refusal
+        self.earlier_wait = _DispatcherWait(self.runtime, handover)
+        return partial(self._enter_handed_over, handover)
 
-    def _enter_or_shed(self, now: float, wait_s: float, early: EarlyRejection | None) -> Ticket | Refusal:
-        self._server_wait_s = wait_s
-        caller = self._identify_on_route()
-        refusal = limit_checks.check_flood(self.runtime, caller, self.policy, self.scope, wait_s)
+    def _enter_handed_over(self, handover: Handover, caller: Caller) -> Ticket | Refusal:
+        self.caller = caller
+        if handover.waited_s:
+            wait_reports.note_dispatcher_wait(self, handover)
+        result = self.enter(caller)
+        if not isinstance(result, Refusal) and (rate := handover.on_ticket(result)) is not None:
+            self.runtime.header_builder.announce(result, rate)
+        return result
+
+    def _enter_calm(self, now: float, caller: Caller) -> Ticket | Refusal:
+        self.runtime.server_queue.shedder.history.append((now, caller))
+        return self._enter_worker(now, caller) if self.runtime.hosting.is_sync_worker else self.enter(caller)
+
+    def _enter_or_shed(self, now: float, early: EarlyRejection | None, caller: Caller) -> Ticket | Refusal:
+        caller = self._on_route(caller)
+        refusal = limit_checks.check_flood(self.runtime, caller, self.policy, self.scope, self._server_wait_s)
         if refusal is not None and refusal.enforced:
             if early is not None:
                 early.note_shed(caller, self.policy, refusal)
@@ -221,23 +206,29 @@ class BlockingAdmission(Admission):
             names = names_of(self.runtime.identity.identify(self.scope) or caller, self.policy.route)
         workers.finish(self.runtime.gate.clock(), names)
 
-    def _identify_on_route(self) -> Caller:
-        runtime = self.runtime
-        caller = self.caller or runtime.identity.identify(self.scope) or runtime.identity.resolve_blocking(self.scope)
-        return runtime.identity.directory.caller_on_route(caller, self.policy.route)
+    def _on_route(self, caller: Caller) -> Caller:
+        return self.runtime.identity.directory.caller_on_route(caller, self.policy.route)
 
     def watch_upload(self, stream: Any, environ: Mapping[str, Any]) -> Any:
         """Wrap the WSGI input stream, to track the time spent waiting for the request body."""
         ticket = self.ticket
         if ticket is None or ticket.state is not _GRANTED:
             return stream
-        self.upload = self._transfer(ticket, environ, is_upload=True)
+        self.upload = Transfer(self.runtime.transfers, ticket, is_upload=True)
+        self.upload.interrupt = wsgi_hang_up(environ)
         return UploadStream(stream, self.upload, environ.get("CONTENT_LENGTH"))
 
+    def record_app_error(self) -> None:
+        super().record_app_error()
+        if self.handover is not None and self.is_running and self.download is None:
+            self.handover.on_response(self.scope, 500)
+
     def release_slot(self) -> None:
-        """Also record for how long the request has occupied its thread."""
-        super().release_slot()
+        """Also end the upload, and record for how long the request has occupied its thread."""
         runtime = self.runtime
+        if self.upload is not None:
+            runtime.transfers.remove(self.upload)
+        super().release_slot()
         if self._in_table is not None:
             self._leave_worker(*self._in_table)
         if self._watched_since is not None and self.ticket is not None and self.caller is not None:
@@ -251,26 +242,24 @@ class BlockingAdmission(Admission):
         super().release()
 
 
-class EarlyAdmission(BlockingAdmission):
-    """Only waits for a slot, for a given caller. A later admission takes over its ticket, and does all the rest.
+class _DispatcherWait:
+    """The ``EarlierWait`` of a request that has had its turn in a dispatcher."""
 
-    So the app sees no ticket meanwhile, nothing is charged to a quota, and a rejected ticket is not reported yet.
-    """
+    __slots__ = ("_handover", "_runtime")
 
-    __slots__ = ()
+    def __init__(self, runtime: Runtime, handover: Handover) -> None:
+        self._runtime = runtime
+        self._handover = handover
 
-    def __init__(self, runtime: Runtime, scope: Scope, policy: RoutePolicy, caller: Caller) -> None:
-        super().__init__(runtime, scope, policy)
-        self.caller = caller
+    def on_caller(self, caller: Caller, policy: RoutePolicy) -> None:
+        """The dispatcher learns the caller from the ticket."""
 
-    def make_current(self) -> None:
-        """Do nothing: the app's pools count the request as they do one that has not queued yet."""
-
-    def _check_limits(self, now: float, caller: Caller) -> None:
-        return None
-
-    def refuse(self, refusal: Refusal) -> Refusal:
-        return refusal
-
-    def after_wait(self) -> None:
-        return None
+    def hand_over(self, now: float, caller: Caller, policy: RoutePolicy) -> Ticket | None:
+        handover = self._handover
+        if not handover.covers(caller, policy):
+            return None
+        ticket = self._runtime.gate.start(now, caller, policy, submitted_at=handover.arrived_at)
+        is_same = handover.account in ("", caller.account)
+        ticket.context.planned = caller if is_same else self._runtime.identity.directory.caller_of(handover.account)
+        ticket.context.is_dispatched = True
+        return ticket

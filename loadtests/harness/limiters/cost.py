@@ -11,7 +11,7 @@ from http import HTTPStatus
 from http.client import HTTPConnection
 from itertools import accumulate, count, islice
 from random import Random
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from loadtests.harness.cores import cpu_s
 from testsupport.helpers import until
@@ -19,7 +19,6 @@ from testsupport.helpers import until
 from .setups import Server, Setup, serving
 
 # This many requests are the first of a new customer. They also stand for keys that a worker has to learn again.
-_NEW_CUSTOMERS: Final = 0.1
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -30,6 +29,7 @@ class Traffic:
     per_s: float
     quota_per_minute: int
     statements: int = 0  # of each request
+    new_part: float = 0.1  # of the requests: each is the first of its customer
 
     def senders(self) -> Iterator[str]:
         """Yield the customer of each request, endlessly. No customer uses more than five sixths of its quota."""
@@ -40,7 +40,8 @@ class Traffic:
         for number in count():
             [rank] = random.choices(range(self.customers), cum_weights=bounds)
             recent = sent[rank] = [one for one in sent.get(rank, ()) if number - one < requests_per_minute]
-            if random.random() < _NEW_CUSTOMERS or 6 * len(recent) >= 5 * self.quota_per_minute:
+            is_new = self.new_part and random.random() < self.new_part
+            if is_new or 6 * len(recent) >= 5 * self.quota_per_minute:
                 yield f"newcomer-{number}"
             else:
                 recent.append(number)
