@@ -74,7 +74,7 @@ class Lifecycle:
             self.install_sighup_handler()
 
     def start_blocking(self) -> None:
-        """Start the provider in a threaded server, where requests do the periodic work (``Gate.tick_from_thread``)."""
+        """Start the provider in a threaded server, where requests do the periodic work (``concurrency/ticks.py``)."""
         if self._redis.thread is not None:
             self._redis.thread.ensure_awake()
         if not self.started:

@@ -273,7 +273,7 @@ with isolated_providers():
         assert (False, set(), None) == (current.is_off, current.paused, quotas.storage.file)
     early.resume("4")
     early.on()
-early.runtime.gate.tick()
+early.runtime.gate.ticks.tick()
 """
 
 

@@ -173,5 +173,5 @@ def test_a_proxy_is_not_advised_to_add_slots_because_it_is_idle(is_proxy: bool, 
     for _ in range(650):
         clock.advance(0.1)
         gate.release(next(ticket for ticket in tickets if ticket.state is State.GRANTED))
-        gate._on_tick(clock())
+        gate.ticks._on_tick(clock())
     assert expected == [event.id for event in events if isinstance(event, Hinted)]

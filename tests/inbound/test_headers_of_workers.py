@@ -24,7 +24,7 @@ def announced(*, workers=3, cluster=None, keys=("anna",), **options):
     if "max_concurrent_total" in options:
         harness.provider.runtime.gate.scheduler.pools["default"].peers.total = options["max_concurrent_total"]
     for key in keys * 8:
-        harness.provider.runtime.gate.tick()
+        harness.provider.runtime.gate.ticks.tick()
         response = harness.request(key=key)
         response.read()
     headers = dict(response.headers)

@@ -185,7 +185,7 @@ def serve(provider, send, threads):
     provider.runtime.gate.pause(paused=False)
     statuses = [first, queued.result(), rejected, send()]
 
-    provider.runtime.gate.tick()
+    provider.runtime.gate.ticks.tick()
     provider.runtime.monitor.take_sample()
     # The paths of the config are checked some seconds after the first request.
     for delay_s in (0, 60):

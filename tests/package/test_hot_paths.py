@@ -158,7 +158,7 @@ def test_request_of_a_customer_from_the_long_tail_stays_within_its_call_budget(o
             clock.advance(0.01)
             assert 200 == (await Exchange(key=customer.encode()).through(queue)).status
             if round(100 * clock()) % 25 == 0:
-                provider.runtime.gate.tick()
+                provider.runtime.gate.ticks.tick()
 
     async def count():
         asyncio.get_running_loop().time = lambda: 0.0

@@ -198,7 +198,7 @@ def test_the_snapshot_keeps_the_cost_of_a_rare_customer():
     provider = servers.providers[0]
     for _ in range(5):
         servers.clock.advance(5.0)
-        provider.runtime.gate.tick()
+        provider.runtime.gate.ticks.tick()
         servers.serve("id:anna", 0.4)
     assert pytest.approx(2.0) == provider.snapshot().pools[0].customers[0].served_cost
 

@@ -32,7 +32,7 @@ def test_the_switch_works_both_ways_and_no_pause_is_lost(programs: Programs, rel
 
     old = programs.start(released, "-c", OLD_WORKER, str(state_dir))
     until(lambda: old.finds("is off, and has paused ip:192.0.2.1 ip:192.0.2.2\n"))
-    until(lambda: not new.runtime.current.is_off, new.runtime.gate.tick)
+    until(lambda: not new.runtime.current.is_off, new.runtime.gate.ticks.tick)
     later = Provider(state_dir=str(state_dir))
     assert {"ip:192.0.2.1", "ip:192.0.2.2"} == later.runtime.current.paused
     assert {"ip:192.0.2.3": "rps = 1"} == later.runtime.controls.overrides.descriptions

@@ -22,7 +22,7 @@ provider = Provider(redis_url=sys.argv[1], secret="s" * 32)
 runtime = getattr(provider, "runtime", provider)  # a provider of 0.9.0 is all its parts
 getattr(runtime, "lifecycle", provider).start_blocking()
 while True:
-    runtime.gate.tick()
+    getattr(runtime.gate, "ticks", runtime.gate).tick()
     print("off" if getattr(runtime, "current", provider).is_off else "on")
     time.sleep(0.02)
 """

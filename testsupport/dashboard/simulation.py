@@ -76,7 +76,7 @@ class MonitorSimulation:
         heappush(self._events, (self.clock() + seconds, next(self._order), event))
 
     def _tick(self) -> None:
-        self.provider.runtime.gate.tick()
+        self.provider.runtime.gate.ticks.tick()
         self._later(TICK_S, self._tick)
 
     def _call(self, caller: Caller, route: str, pause_s: float) -> None:

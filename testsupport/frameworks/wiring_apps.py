@@ -254,7 +254,7 @@ def log_of(framework, setup):
             while one.gate.scheduler.pools["default"].in_flight:
                 time.sleep(0.001)
             if one.started:
-                one.gate.tick()
+                one.gate.ticks.tick()
     assert statuses <= {200} or errors, statuses
     return [*lines, *errors]
 

@@ -151,7 +151,7 @@ def _review(pool: AppPool) -> None:
         return
 
     # While all threads of a server wait here, no request ends that would make the gate tick.
-    runtime.gate.tick_from_thread()
+    runtime.gate.ticks.tick_from_thread()
     now = pool.clock()
     if now - pool.reported_at >= _REPORT_EVERY_S and pool.longest_wait_s() >= _REPORT_AFTER_S:
         pool.reported_at = now

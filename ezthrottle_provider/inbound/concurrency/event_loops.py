@@ -36,8 +36,6 @@ class TickedGate(Protocol):
 
     def poll(self) -> float | None: ...
 
-    def tick(self) -> float | None: ...
-
 
 class LoopWaker:
     """Wakes a task, from its own loop's thread or from any other. ``Gate.future_for`` assigns the fields."""
@@ -77,8 +75,9 @@ def disconnected_among(waiting: Iterable[Ticket]) -> list[Ticket]:
 class EventLoops:
     """The event loops that use a gate: the ticker of each, and the batches of a busy one (``loop_batches.py``)."""
 
-    def __init__(self, gate: TickedGate) -> None:
+    def __init__(self, gate: TickedGate, tick: Callable[[], float | None]) -> None:
         self._gate = gate
+        self.tick = tick  # returns the seconds until the next one
         self.tickers: dict[Loop, Ticker] = {}
         self.batches: LoopBatches | None = None  # set while a loop lets requests start in batches
         self._greenlets: GreenletBatches | None = None  # set once a request has come in a greenlet of gevent
@@ -209,7 +208,7 @@ class LifespanEvent:
 
 
 class Ticker:
-    """Calls ``Gate.tick`` in one event loop, only while there is something to do."""
+    """Calls ``Ticks.tick`` in one event loop, only while there is something to do."""
 
     __slots__ = (
         "__weakref__", "_at", "_batches", "_gate", "_handle", "_loop", "_loops", "_on_timer", "_thread",
@@ -277,7 +276,7 @@ class Ticker:
 
         # The tick itself may schedule the next one.
         self._at = inf
-        pause_s = self._gate.tick()
+        pause_s = self._loops.tick()
         if pause_s is not None:
             self._schedule(self._gate.clock() + pause_s)
             self._loops.update_batches(self._batches, lag_s)

@@ -70,13 +70,13 @@ def _wait_for_limits(runtime: Runtime, ticket: Ticket, request: Any, limits: tup
     gate = runtime.gate
     caller = ticket.context.planned or ticket.caller
     runtime.queueing.share_plan(caller, queued_scope(request, ticket))
-    stand_in = gate.requeue_for_view(ticket, caller, limits)
+    stand_in = gate.requeues.for_view(ticket, caller, limits)
     plan = PlanEntry(gate, stand_in)
     try:
         is_taken = yield from plan.take(Patience())
     finally:
         plan.close()
-        gate.end_requeue(stand_in)
+        gate.requeues.end(stand_in)
 
     if not is_taken:
         meter = ticket.context.meter or start_metering(runtime, ticket, request)

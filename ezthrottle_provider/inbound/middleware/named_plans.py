@@ -97,7 +97,7 @@ def enforce_plan(
     gate = runtime.gate
     runtime.queueing.share_plan(caller, queued_scope(request, ticket))
     held = _HeldWhileWaiting(runtime, ticket)
-    stand_in = gate.requeue_named(ticket, caller, may_wait=may_wait and held.has_room())
+    stand_in = gate.requeues.for_customer(ticket, caller, may_wait=may_wait and held.has_room())
     plan = PlanEntry(gate, stand_in, before_wait=held.begin)
     patience = Patience()
     patience.blocks_loop = not may_wait
@@ -108,7 +108,7 @@ def enforce_plan(
     finally:
         held.end()
         plan.close()
-        gate.end_requeue(stand_in)
+        gate.requeues.end(stand_in)
 
     if plan.has_waited and (admission := CURRENT_ADMISSION.get()) is not None and admission.ticket is ticket:
         wait_reports.note_queue_wait(admission, stand_in)

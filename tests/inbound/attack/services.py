@@ -36,5 +36,5 @@ class Service:
 
     async def pass_time(self, seconds):
         self.clock.advance(seconds)
-        self.provider.runtime.gate.tick()
+        self.provider.runtime.gate.ticks.tick()
         await turns()

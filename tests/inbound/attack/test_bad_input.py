@@ -155,7 +155,7 @@ async def fuzz(config, given_requests):
             if outcomes.done():
                 break
             clock.advance(1.0)
-            provider.runtime.gate.tick()
+            provider.runtime.gate.ticks.tick()
         ended = await outcomes
         text = output.text(*exchanges)
     assert [] == output.failures
@@ -251,7 +251,7 @@ def test_flood_of_invented_keys_keeps_queues_bounded_and_leaves_no_flows(trust_k
         await asyncio.gather(*tasks)
         for _ in range(400):
             clock.advance(0.25)
-            provider.runtime.gate.tick()
+            provider.runtime.gate.ticks.tick()
         assert set() <= {exchange.status for exchange in exchanges} <= {200, 429, 503}
         return [flow.id for _, flow in provider.runtime.gate.scheduler.customers()]
 

@@ -31,7 +31,7 @@ class Service:
     def pass_time(self, seconds: int) -> None:
         for _ in range(10 * seconds):
             self.clock.advance(0.1)
-            self.provider.runtime.gate.tick()
+            self.provider.runtime.gate.ticks.tick()
 
     def logged(self) -> list[str]:
         return [event.text.partition(" ")[0] for event in self.seen.of(Hinted) if event.id == "W069"]

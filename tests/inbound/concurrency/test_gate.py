@@ -238,10 +238,10 @@ async def test_a_request_that_waits_too_long_is_rejected_by_the_tick():
     waiting = asyncio.ensure_future(harness.wait(second))
     await turns()
     harness.clock.advance(9.9)
-    harness.gate.tick()
+    harness.gate.ticks.tick()
     assert State.WAITING is second.state
     harness.clock.advance(0.1)
-    harness.gate.tick()
+    harness.gate.ticks.tick()
     await turns()
     assert waiting.done()
     assert (State.REJECTED, "max_wait") == (second.state, second.reason)
@@ -254,10 +254,10 @@ async def test_disconnected_request_leaves_the_queue_at_the_next_tick():
     left = []
     waiting = asyncio.ensure_future(harness.wait(second, lambda: bool(left)))
     await turns()
-    harness.gate.tick()
+    harness.gate.ticks.tick()
     assert State.WAITING is second.state
     left.append(True)
-    harness.gate.tick()
+    harness.gate.ticks.tick()
     await waiting
     assert State.ABANDONED is second.state
 
@@ -269,7 +269,7 @@ def test_the_tick_stops_when_nothing_is_left_to_do():
     pauses = []
     for _ in range(40):  # ten seconds of ticks
         harness.clock.advance(0.25)
-        pauses.append(harness.gate.tick())
+        pauses.append(harness.gate.ticks.tick())
         if pauses[-1] is None:
             break
     assert pauses[-1] is None
@@ -284,7 +284,7 @@ def test_tick_does_not_spin_when_nothing_is_left_to_evict(idle_s):
         harness.gate.release(harness.acquire())
     harness.clock.advance(idle_s)
     harness.clock.reads_left = 100
-    harness.gate.tick()
+    harness.gate.ticks.tick()
 
 
 def test_idle_gate_evicts_every_customer():
@@ -294,7 +294,7 @@ def test_idle_gate_evicts_every_customer():
             harness.gate.release(harness.acquire(f"customer{number}"))
     for _ in range(80):
         harness.clock.advance(0.25)
-        harness.gate.tick()
+        harness.gate.ticks.tick()
     assert [] == [flow.id for _, flow in harness.scheduler.customers()]
 
 

@@ -53,7 +53,7 @@ class Traffic:
                     if gate.shadow is None:
                         self.seen.events.append(rejection(ticket))
                     self.running.remove((ticket, service_s))
-            gate.tick()
+            gate.ticks.tick()
 
     def reasons(self):
         return sorted(event.reason for event in self.seen.of(Refused))

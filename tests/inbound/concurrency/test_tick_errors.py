@@ -32,7 +32,7 @@ def test_a_queued_request_times_out_although_every_tick_fails(place, caplog):
     if place == "one task":
         provider.runtime.cpu_s = fail
     else:
-        provider.runtime.gate._on_tick = fail
+        provider.runtime.gate.ticks._on_tick = fail
 
     simulation.run(7.0)
 
@@ -49,7 +49,7 @@ def test_the_off_switch_works_while_an_earlier_task_fails(tmp_path, caplog):
 
     for _ in range(5):
         clock.advance(1.0)
-        provider.runtime.gate.tick_from_thread()
+        provider.runtime.gate.ticks.tick_from_thread()
 
     assert provider.runtime.current.is_off
     assert 1 == len(errors_in(caplog))

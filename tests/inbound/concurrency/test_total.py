@@ -49,7 +49,7 @@ def shared_provider(server, **options):
 
 def serve_one(provider, who):
     [ticket] = submit(provider, who)
-    until(lambda: ticket.state is State.GRANTED, provider.runtime.gate.tick)
+    until(lambda: ticket.state is State.GRANTED, provider.runtime.gate.ticks.tick)
     provider.runtime.gate.release(ticket)
 
 
@@ -71,6 +71,6 @@ def test_a_flood_that_waits_for_the_total_leaves_threads_to_others(store_server)
     with shared_provider(store_server, namespace=store_server.fresh_namespace(), threads=16) as provider:
         serve_one(provider, QUIET)
         heavy = submit(provider, HEAVY, 16)
-        until(lambda: count(heavy, State.REJECTED), provider.runtime.gate.tick)
+        until(lambda: count(heavy, State.REJECTED), provider.runtime.gate.ticks.tick)
         assert count(heavy) + count(heavy, State.WAITING) < 16
         serve_one(provider, QUIET)

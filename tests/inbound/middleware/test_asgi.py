@@ -570,7 +570,7 @@ async def test_long_steady_upload_is_not_reported_as_slow():
 
     async def slowly():
         service.clock.advance(1.0)
-        service.provider.runtime.gate.tick()
+        service.provider.runtime.gate.ticks.tick()
         return await receive()
 
     await service.app(upload.scope, slowly, upload.send)

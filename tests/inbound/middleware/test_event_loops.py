@@ -49,7 +49,7 @@ class AppHarness:
 
     async def pass_time(self, seconds: float) -> None:
         self.clock.advance(seconds)
-        self.provider.runtime.gate.tick()
+        self.provider.runtime.gate.ticks.tick()
         await turns()
 
 

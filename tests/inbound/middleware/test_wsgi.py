@@ -81,7 +81,7 @@ def test_failing_or_unread_body_releases_its_slot():
     harness.request().close()
     harness.request()  # dropped by its server, unread and unclosed
     gc.collect()
-    harness.provider.runtime.gate.tick()
+    harness.provider.runtime.gate.ticks.tick()
     assert 0 == harness.in_flight
 
 
@@ -350,7 +350,7 @@ def test_stalled_upload_that_blocks_others_is_disconnected():
         pass
     harness.clock.advance(60.0)
     while not served:  # however many ticks come before the upload that was closed has ended
-        harness.provider.runtime.gate.tick()
+        harness.provider.runtime.gate.ticks.tick()
     assert ([b"hello"], [b""]) == (served, arrived)
     for _, client in pairs:
         with client, contextlib.suppress(OSError):
@@ -623,7 +623,7 @@ def test_queue_drains_one_second_before_the_grace_period_ends():
     draining = []
     for after_s in (60.0, 0.0, 8.0, 1.0):
         harness.clock.advance(after_s)
-        harness.provider.runtime.gate.tick()
+        harness.provider.runtime.gate.ticks.tick()
         draining.append(harness.provider.runtime.gate.draining)
         worker.alive = False
     assert [False, False, False, True] == draining
@@ -634,7 +634,7 @@ def test_queue_drains_one_second_before_the_grace_period_ends():
 def test_headers_announce_the_capacity_of_all_workers(options, workers):
     harness = AppHarness(**options)
     harness.provider.runtime.hosting.count_processes = lambda: workers
-    harness.provider.runtime.gate.tick()
+    harness.provider.runtime.gate.ticks.tick()
     response = harness.request(key="acme")
     response.read()
     announced = {name.lower(): value for name, value in dict(response.headers).items()}["x-ezthrottle-max-concurrent"]
