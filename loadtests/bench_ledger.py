@@ -28,10 +28,10 @@ from tempfile import TemporaryDirectory
 from typing import Any, Final
 
 from ezthrottle_provider import Customer
-from ezthrottle_provider.inbound.provider import Provider
 from ezthrottle_provider.inbound.quotas.enforcement import Quotas
 from ezthrottle_provider.ledger.patience import Patience
 from ezthrottle_provider.loops.steps import Steps, run_async, run_blocking
+from ezthrottle_provider.provider import Provider
 from ezthrottle_provider.scheduling import Caller, Limits
 from loadtests.harness.reports import ANY_NOISE, Report
 from loadtests.harness.runner import run

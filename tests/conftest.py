@@ -180,7 +180,7 @@ def store_server(_shared_server: RedisServer) -> RedisServer:
 def patient_sync(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep providers, dashboards and commands from taking a stall of a busy machine for an outage of Redis."""
     for name in ("_MIN_TIMEOUT_S", "_MAX_TIMEOUT_S"):
-        monkeypatch.setattr(f"ezthrottle_provider.sharing.connection.server_connection.{name}", 20.0)
+        monkeypatch.setattr(f"ezthrottle_provider.redis_client.server_connection.{name}", 20.0)
     monkeypatch.setattr("ezthrottle_provider.cli.common.redis._TIMEOUT_S", 20.0)
     monkeypatch.setattr("ezthrottle_provider.ledger.ledger._TIMEOUT_S", 20.0)
     monkeypatch.setattr("ezthrottle_provider.ledger.patience._MIN_TIMEOUT_S", 20.0)

@@ -38,7 +38,7 @@ SLOW_FOLDERS = (
     "released/",
     "scheduling/auto_limit/",
     "scheduling/shedding/",
-    "server/",
+    "job_server/",
 )
 
 # ``make lint`` runs this file.

@@ -14,9 +14,9 @@ from ezthrottle_provider.config import InboundConfig, resolve_reference
 from ezthrottle_provider.errors import ConfigError, Problem
 from ezthrottle_provider.inbound.app_layers import layers, pending_queues
 from ezthrottle_provider.inbound.middleware.view_listing import django_views, views_of
-from ezthrottle_provider.inbound.provider import Provider
 from ezthrottle_provider.inbound.wiring.app_views import AppViews
 from ezthrottle_provider.inbound.wiring.unmatched_routes import SeenRequests, unmatched_routes
+from ezthrottle_provider.provider import Provider
 
 from .common.app_source import importing_app
 

@@ -12,17 +12,17 @@ from ipaddress import ip_address
 from typing import Any, Final
 from urllib.parse import quote
 
+from ezthrottle_provider.asgi import ASGIFairQueue
 from ezthrottle_provider.config import InboundConfig
 from ezthrottle_provider.customers import Customer
-from ezthrottle_provider.inbound.middleware.asgi import ASGIFairQueue
+from ezthrottle_provider.dashboard.auth import PageRequest
 from ezthrottle_provider.inbound.probes import is_preflight
-from ezthrottle_provider.inbound.provider import Provider
 from ezthrottle_provider.inbound.refusals import RENDER_REFUSAL
 from ezthrottle_provider.inbound.scope import CUSTOMER, POLICY, VERIFIED, App, Receive, Scope, Send
 from ezthrottle_provider.keys.keyring import KEY_PATTERN, Keyring
 from ezthrottle_provider.keys.storage import KeyStorageError
 from ezthrottle_provider.metrics import MetricsApp
-from ezthrottle_provider.page.auth import PageRequest
+from ezthrottle_provider.provider import Provider
 
 from . import forwarding, paths
 from .detection import Kind

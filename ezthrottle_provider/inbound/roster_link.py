@@ -14,9 +14,9 @@ from ezthrottle_provider.internal.running_tests import is_test_process
 from .servers.dispatcher import THIS_SERVER
 
 if TYPE_CHECKING:
+    from ezthrottle_provider.redis_client.client import RedisClient
+    from ezthrottle_provider.redis_client.key_names import KeyNames
     from ezthrottle_provider.roster.roster import Roster
-    from ezthrottle_provider.sharing.connection.client import RedisClient
-    from ezthrottle_provider.sharing.connection.key_names import KeyNames
 
 
 class RosterLink:

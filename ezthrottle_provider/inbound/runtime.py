@@ -23,12 +23,12 @@ from ezthrottle_provider.ledger.errors import StoreError
 from ezthrottle_provider.monitor.app_pools import occupations_at
 from ezthrottle_provider.monitor.culprits import culprit_of
 from ezthrottle_provider.monitor.history import Monitor
+from ezthrottle_provider.redis_client.key_names import KeyNames
 from ezthrottle_provider.roster.writer import RosterWriter
 from ezthrottle_provider.scheduling import Ticket
 from ezthrottle_provider.scheduling.protection.rules import protection_of
 from ezthrottle_provider.scheduling.protection.status import Occupation
 from ezthrottle_provider.scheduling.upstream_slots import Servers
-from ezthrottle_provider.sharing.connection.key_names import KeyNames
 from ezthrottle_provider.sharing.local_app import LocalApp
 
 from . import optional_parts

@@ -11,9 +11,9 @@ from typing import Any, Final
 from ezthrottle_provider.errors import StoreError
 from ezthrottle_provider.outbound.jobs.stores.redis.connections import Connections
 from ezthrottle_provider.outbound.jobs.stores.redis.encoding import KEYS
-from ezthrottle_provider.sharing.connection.client import RedisClient
-from ezthrottle_provider.sharing.connection.errors import BadReplyError, RedisUnavailableError
-from ezthrottle_provider.sharing.connection.scripts import Script
+from ezthrottle_provider.redis_client.client import RedisClient
+from ezthrottle_provider.redis_client.errors import BadReplyError, RedisUnavailableError
+from ezthrottle_provider.redis_client.scripts import Script
 
 from .entries import KeyStorageError
 

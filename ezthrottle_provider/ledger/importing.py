@@ -27,9 +27,9 @@ from itertools import batched, groupby
 from pathlib import Path
 from typing import Any, Final
 
-from ezthrottle_provider.sharing.connection.client import RedisClient
-from ezthrottle_provider.sharing.connection.key_names import KeyNames
-from ezthrottle_provider.sharing.connection.scripts import Script, read_lua
+from ezthrottle_provider.redis_client.client import RedisClient
+from ezthrottle_provider.redis_client.key_names import KeyNames
+from ezthrottle_provider.redis_client.scripts import Script, read_lua
 
 from .file_format import has_used_redis, is_migrated, open_existing, prepare, read_about, tables_of
 from .file_report import FileHistory

@@ -10,9 +10,9 @@ import time
 from itertools import batched
 from typing import Final
 
-from ezthrottle_provider.sharing.connection.client import RedisClient
-from ezthrottle_provider.sharing.connection.key_names import KeyNames
-from ezthrottle_provider.sharing.connection.scripts import Script
+from ezthrottle_provider.redis_client.client import RedisClient
+from ezthrottle_provider.redis_client.key_names import KeyNames
+from ezthrottle_provider.redis_client.scripts import Script
 
 from .redis_steps import call_step, pattern_of
 from .steps import Entry, Step

@@ -28,9 +28,9 @@ from itertools import batched
 from operator import attrgetter
 from typing import Final
 
-from ezthrottle_provider.sharing.connection.client import RedisClient
-from ezthrottle_provider.sharing.connection.errors import BadReplyError
-from ezthrottle_provider.sharing.connection.key_names import KeyNames
+from ezthrottle_provider.redis_client.client import RedisClient
+from ezthrottle_provider.redis_client.errors import BadReplyError
+from ezthrottle_provider.redis_client.key_names import KeyNames
 from ezthrottle_provider.sharing.process_status import parse_statuses
 
 from .redis_steps import pattern_of

@@ -11,10 +11,10 @@ from typing import Final
 
 import msgspec
 
-from ezthrottle_provider.sharing.connection.client import RedisClient
-from ezthrottle_provider.sharing.connection.errors import BadReplyError
-from ezthrottle_provider.sharing.connection.key_names import KeyNames
-from ezthrottle_provider.sharing.connection.scripts import Script, read_lua
+from ezthrottle_provider.redis_client.client import RedisClient
+from ezthrottle_provider.redis_client.errors import BadReplyError
+from ezthrottle_provider.redis_client.key_names import KeyNames
+from ezthrottle_provider.redis_client.scripts import Script, read_lua
 
 from .limits import Answer, Claim
 from .plans import Plan

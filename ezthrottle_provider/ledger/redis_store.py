@@ -19,11 +19,11 @@ from pathlib import Path
 from typing import Final
 
 from ezthrottle_provider.loops.steps import Steps
-from ezthrottle_provider.sharing.connection.client import RedisClient
-from ezthrottle_provider.sharing.connection.errors import BadReplyError, RedisUnavailableError
-from ezthrottle_provider.sharing.connection.key_names import KeyNames
-from ezthrottle_provider.sharing.connection.pipeline import Pipeline, Reply
-from ezthrottle_provider.sharing.connection.server_connection import pack
+from ezthrottle_provider.redis_client.client import RedisClient
+from ezthrottle_provider.redis_client.errors import BadReplyError, RedisUnavailableError
+from ezthrottle_provider.redis_client.key_names import KeyNames
+from ezthrottle_provider.redis_client.pipeline import Pipeline, Reply
+from ezthrottle_provider.redis_client.server_connection import pack
 
 from . import redis_report, redis_steps
 from .errors import NotReadyError, StoreError

@@ -12,9 +12,9 @@ from collections.abc import Collection, Mapping, Sequence
 from itertools import chain
 from typing import Any, Final
 
-from ezthrottle_provider.sharing.connection.client import RedisClient
-from ezthrottle_provider.sharing.connection.errors import BadReplyError, RedisUnavailableError
-from ezthrottle_provider.sharing.connection.key_names import KeyNames
+from ezthrottle_provider.redis_client.client import RedisClient
+from ezthrottle_provider.redis_client.errors import BadReplyError, RedisUnavailableError
+from ezthrottle_provider.redis_client.key_names import KeyNames
 
 from .records import AFTER_ALL, KEPT_FOR_S, MAX_PROFILES, Addition
 

@@ -12,12 +12,12 @@ from typing import Final
 
 from ezthrottle_provider.config import InboundConfig
 from ezthrottle_provider.errors import ConfigError, Problem
+from ezthrottle_provider.redis_client.client import RedisClient
+from ezthrottle_provider.redis_client.errors import BadReplyError, RedisUnavailableError
+from ezthrottle_provider.redis_client.key_names import KeyNames
 
-from .connection.client import RedisClient
-from .connection.errors import BadReplyError, RedisUnavailableError
-from .connection.key_names import KeyNames
-from .connection.scripts import SECRETS
 from .process_status import config_fingerprints
+from .scripts import SECRETS
 
 _IN_USE: Final = (
     "is not set, and running workers with another secret use this Redis. Two apps would share their customers' quotas, "

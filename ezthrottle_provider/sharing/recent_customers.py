@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from .connection.client import RedisClient
-from .connection.key_names import KeyNames
-from .connection.scripts import Script
+from ezthrottle_provider.redis_client.client import RedisClient
+from ezthrottle_provider.redis_client.key_names import KeyNames
+from ezthrottle_provider.redis_client.scripts import Script
 
 # The key is ``known`` of ``lua/charge.lua``, and the argument one of its accounts.
 _IS_KNOWN: Final = Script("is_known", "return redis.call('ZMSCORE', KEYS[1], ARGV[1])[1] and 1 or 0")

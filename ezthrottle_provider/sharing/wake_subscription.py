@@ -9,8 +9,8 @@ import logging
 import selectors
 from typing import Final
 
-from .connection.errors import RedisUnavailableError
-from .connection.server_connection import Listener
+from ezthrottle_provider.redis_client.errors import RedisUnavailableError
+from ezthrottle_provider.redis_client.server_connection import Listener
 
 _CONNECTION_LOST: Final = b"lost"
 _RETRY_AFTER_DENIAL_S: Final = 60.0

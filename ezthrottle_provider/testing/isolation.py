@@ -17,7 +17,7 @@ from weakref import WeakSet
 from ezthrottle_provider.inbound.runtime import LIVE_RUNTIMES, ON_NEW_RUNTIME, Runtime
 from ezthrottle_provider.internal.lifetimes import Collector
 from ezthrottle_provider.internal.private_files import STAND_IN_FOLDERS
-from ezthrottle_provider.sharing.connection.errors import RedisUnavailableError
+from ezthrottle_provider.redis_client.errors import RedisUnavailableError
 
 # Each block resets all providers, so those of earlier tests must not pile up.
 _COLLECTOR: Final = Collector()

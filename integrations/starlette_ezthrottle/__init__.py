@@ -14,7 +14,7 @@ rejection that has CORS headers.
 from __future__ import annotations
 
 from ezthrottle_provider import ASGIFairQueue as FairQueueMiddleware
-from ezthrottle_provider.inbound.middleware.openapi import document_before_startup
+from ezthrottle_provider.inbound.middleware.starlette.openapi import document_before_startup
 
 from .options import config_of
 from .policies import policy

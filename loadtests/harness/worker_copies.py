@@ -15,8 +15,8 @@ from typing import Any, Final
 import redis
 
 from ezthrottle_provider import Provider
-from ezthrottle_provider.sharing.connection.client import RedisClient, ScriptCall
-from ezthrottle_provider.sharing.connection.scripts import Script
+from ezthrottle_provider.redis_client.client import RedisClient, ScriptCall
+from ezthrottle_provider.redis_client.scripts import Script
 from ezthrottle_provider.sharing.sync_thread import SyncThread
 from testsupport.redis_servers import RedisServer
 

@@ -11,8 +11,8 @@ import pytest
 
 from ezthrottle_provider import Provider
 from ezthrottle_provider.config.enforcement import NOT_PREDICTED, NOTES, OFF_NOTE
+from ezthrottle_provider.dashboard.app import PageRequest
 from ezthrottle_provider.inbound.servers.detection import HostServer
-from ezthrottle_provider.page.app import PageRequest
 from testsupport.helpers import until
 from testsupport.redis_servers import RedisServer
 from testsupport.sharing.status import SECRET, Process, overview_of, run

@@ -13,8 +13,8 @@ import pytest
 
 from ezthrottle_provider import Customer, Provider
 from ezthrottle_provider.inbound.servers.detection import HostServer
+from ezthrottle_provider.redis_client.key_names import KeyNames
 from ezthrottle_provider.sharing import customer_lookup
-from ezthrottle_provider.sharing.connection.key_names import KeyNames
 from testsupport.helpers import until
 from testsupport.redis_servers import RedisServer
 from testsupport.sharing.status import SECRET, Process, overview_of, run

@@ -17,8 +17,8 @@ from ezthrottle_provider import Customer, Provider, set_customer
 from ezthrottle_provider.cli import main
 from ezthrottle_provider.ledger.patience import Patience
 from ezthrottle_provider.loops.steps import run_blocking
-from ezthrottle_provider.sharing.connection.client import RedisClient
-from ezthrottle_provider.sharing.connection.key_names import KeyNames
+from ezthrottle_provider.redis_client.client import RedisClient
+from ezthrottle_provider.redis_client.key_names import KeyNames
 from ezthrottle_provider.sharing.control_messages import FORGET, PLAN, ControlMessages, account_digest
 from ezthrottle_provider.sharing.control_store import ControlStore
 from flask_ezthrottle import FairQueue

@@ -25,7 +25,7 @@ from starlette.testclient import TestClient
 from django_ezthrottle import internals
 from django_ezthrottle.middleware import FairQueueMiddleware
 from ezthrottle_provider import ASGIFairQueue
-from ezthrottle_provider.inbound.middleware.starlette_support import app_classes
+from ezthrottle_provider.inbound.middleware.starlette.support import app_classes
 from flask_ezthrottle.users import SessionUser
 
 pytestmark = pytest.mark.unit

@@ -26,7 +26,7 @@ from werkzeug.routing import BaseConverter
 from werkzeug.test import Client
 
 from ezthrottle_provider import ASGIFairQueue, Provider, WSGIFairQueue, set_cost
-from ezthrottle_provider.inbound.middleware.starlette_router import router_of
+from ezthrottle_provider.inbound.middleware.starlette.router import router_of
 from ezthrottle_provider.instrumentation import Finished
 from ezthrottle_provider.testing import RecordingHook
 from flask_ezthrottle import FairQueue

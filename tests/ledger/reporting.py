@@ -18,8 +18,8 @@ from ezthrottle_provider.ledger.ledger import Ledger
 from ezthrottle_provider.ledger.redis_store import RedisStore
 from ezthrottle_provider.ledger.steps import Entry, Step
 from ezthrottle_provider.ledger.usage import month_start
-from ezthrottle_provider.sharing.connection.client import RedisClient
-from ezthrottle_provider.sharing.connection.key_names import KeyNames
+from ezthrottle_provider.redis_client.client import RedisClient
+from ezthrottle_provider.redis_client.key_names import KeyNames
 from testsupport.inbound.usage_rows import ledger_row
 from testsupport.redis_servers import OwnServer, find_server
 from testsupport.releases import LATEST

@@ -20,8 +20,8 @@ from ezthrottle_provider.ledger.redis_steps import call_step
 from ezthrottle_provider.ledger.steps import IGNORES, MAX_OWN_COUNTERS, REJECTS, Entry, Pin, Step
 from ezthrottle_provider.ledger.usage import MAX_SEGMENTS, add_months, month_of, month_start
 from ezthrottle_provider.loops.steps import run_blocking
-from ezthrottle_provider.sharing.connection.client import RedisClient
-from ezthrottle_provider.sharing.connection.key_names import KeyNames
+from ezthrottle_provider.redis_client.client import RedisClient
+from ezthrottle_provider.redis_client.key_names import KeyNames
 from ezthrottle_provider.testing import FakeClock
 from testsupport.inbound.usage_rows import Row, ledger_row, read_file
 

@@ -17,7 +17,7 @@ from ezthrottle_provider.monitor.diagnosis import merge_findings
 from ezthrottle_provider.monitor.formatting import describe_occupations
 from ezthrottle_provider.monitor.samples import CustomerState, Finding
 from ezthrottle_provider.scheduling.protection.status import Occupation
-from tests.page.visits import visit_with_token
+from tests.dashboard.visits import visit_with_token
 from testsupport.dashboard.serving import TOKEN
 from testsupport.dashboard.simulation import MonitorSimulation
 

@@ -16,7 +16,7 @@ from aiohttp import web
 from ezthrottle_provider import EZThrottle
 from ezthrottle_provider.httpx import AsyncEZThrottleTransport, EZThrottleTransport
 from ezthrottle_provider.outbound.client_mode import adapters
-from ezthrottle_provider.outbound.client_mode.pacer.redirects import expect_redirect, take_redirect
+from ezthrottle_provider.outbound.limiter.redirects import expect_redirect, take_redirect
 from ezthrottle_provider.requests import EZThrottleAdapter
 from testsupport.outbound.fake_api import API, api
 from testsupport.outbound.fixtures import stores

@@ -220,7 +220,7 @@ def test_jobs_wait_for_their_budget_while_redis_is_slow_and_then_share_it_again(
     caplog: pytest.LogCaptureFixture,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("ezthrottle_provider.outbound.client_mode.pacer.redis_link.REDIS_TIMEOUT_S", 0.4)
+    monkeypatch.setattr("ezthrottle_provider.outbound.limiter.redis_link.REDIS_TIMEOUT_S", 0.4)
     limits = {"127.0.0.1": {"rps": 30, "budget": ["60/hour"]}}
     with Proxy(*store_server.address) as proxy:
         workers = [clients(store="redis://{}:{}".format(*proxy.address), destinations=limits) for _ in range(2)]
@@ -271,7 +271,7 @@ def test_jobs_and_a_transport_with_one_key_are_warned_of(
         monkeypatch.setattr(
             "ezthrottle_provider.outbound.jobs.engine.sending.transport_watch.has_transport", lambda name: False
         )
-    monkeypatch.setattr("ezthrottle_provider.outbound.client_mode.pacer.round_trip.LEASE_S", 60.0)
+    monkeypatch.setattr("ezthrottle_provider.outbound.limiter.round_trip.LEASE_S", 60.0)
     client = clients()
     with httpx.Client(transport=EZThrottleTransport(redis_url=redis_url)) as transport:
         transport.get(destination.url, headers={"X-API-Key": "same"})

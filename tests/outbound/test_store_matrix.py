@@ -10,5 +10,5 @@ TESTS = Path(__file__).resolve().parents[1]
 
 
 def test_every_module_in_the_store_table_exists() -> None:
-    modules = {path.stem for folder in ("outbound", "server") for path in (TESTS / folder).rglob("test_*.py")}
+    modules = {path.stem for folder in ("outbound", "job_server") for path in (TESTS / folder).rglob("test_*.py")}
     assert set() == STORES_BY_MODULE.keys() - modules

@@ -19,20 +19,20 @@ from uuid import uuid4
 import pytest
 
 from ezthrottle_provider.config.outbound import load_outbound
-from ezthrottle_provider.outbound.client_mode.pacer.redis_link import redis_connector
-from ezthrottle_provider.outbound.client_mode.pacer.round_trip import NAMES
-from ezthrottle_provider.outbound.client_mode.pacer.scripts import TOTAL
 from ezthrottle_provider.outbound.jobs.backends.open_store import open_store
 from ezthrottle_provider.outbound.jobs.engine.queue_registry import QueueRegistry
 from ezthrottle_provider.outbound.jobs.stores.redis.encoding import ASSIGNMENT_MESSAGES, AssignedJob
 from ezthrottle_provider.outbound.jobs.stores.redis.scripts import BATCH
+from ezthrottle_provider.outbound.limiter.redis_link import redis_connector
+from ezthrottle_provider.outbound.limiter.round_trip import NAMES
+from ezthrottle_provider.outbound.limiter.scripts import TOTAL
 from ezthrottle_provider.outbound.rules.job import Job
 from ezthrottle_provider.outbound.rules.ratelimit.budgets import BudgetAmount
 from ezthrottle_provider.outbound.rules.ratelimit.totals import COSTS_SAMPLED, Answer, Ask, Ledger, Total
 from ezthrottle_provider.outbound.rules.retry.budget import RetryBudget
 from ezthrottle_provider.outbound.rules.settings import Settings
-from ezthrottle_provider.sharing.connection.client import RedisClient
-from ezthrottle_provider.sharing.connection.scripts import Script
+from ezthrottle_provider.redis_client.client import RedisClient
+from ezthrottle_provider.redis_client.scripts import Script
 from testsupport.helpers import until
 from testsupport.marks import slow_except
 from testsupport.redis_servers import RedisServer

@@ -20,9 +20,11 @@ PACKAGE = "ezthrottle_provider"
 # From top to bottom. Layers on one line may not import each other. A module is in the longest name that fits it.
 LAYERS = """
     cli
-    demo gateway replay server
+    demo gateway replay job_server
     keys
-    testing otel httpx requests aiohttp botocore metrics
+    testing otel httpx requests aiohttp botocore metrics asgi wsgi
+    provider
+    dashboard
     inbound
     inbound.quotas
     inbound.concurrency inbound.identity
@@ -30,11 +32,11 @@ LAYERS = """
     inbound.route_table
     inbound.routes inbound.scope inbound.request_context inbound.wait_record
     inbound.route_names inbound.probes inbound.app_layers inbound.optional_parts inbound.import_hooks
-    page
     outbound.steps
     outbound.client outbound.metrics
     outbound.jobs
     outbound.client_mode outbound.webhooks
+    outbound.limiter
     outbound.rules
     outbound.http
     outbound
@@ -42,7 +44,7 @@ LAYERS = """
     ledger
     sharing
     sharing.exchange
-    sharing.connection
+    redis_client
     monitor config logs
     customers
     instrumentation
@@ -154,7 +156,11 @@ def test_every_layer_and_every_known_cycle_still_exists(graph: Graph) -> None:
             "def f():\n    from ..jobs.engine import events",
             "outbound.client_mode.turn imports outbound.jobs.engine.events",
         ),
-        ("outbound/jobs/__init__.py", f"from {PACKAGE}.server.app import make_app", "outbound.jobs imports server.app"),
+        (
+            "outbound/jobs/__init__.py",
+            f"from {PACKAGE}.job_server.app import make_app",
+            "outbound.jobs imports job_server.app",
+        ),
         ("config/inbound.py", "from ..monitor import history", "config.inbound imports monitor.history"),  # on one line
         (
             "scheduling/pools.py",
@@ -170,8 +176,14 @@ def test_control_a_planted_violation_is_found(sources: dict[str, str], path: str
 
 
 def test_control_a_planted_cycle_within_a_layer_is_found() -> None:
-    planted = graph_of({"page/a.py": "from .b import B", "page/b.py": "def f():\n    from . import a"})
-    assert ([], {"page.a", "page.b"}) == (violations(planted), cycle_in(planted))
+    planted = graph_of({"dashboard/a.py": "from .b import B", "dashboard/b.py": "def f():\n    from . import a"})
+    assert ([], {"dashboard.a", "dashboard.b"}) == (violations(planted), cycle_in(planted))
+
+
+@pytest.mark.parametrize(("side", "others"), [("outbound", ("inbound", "sharing")), ("inbound", ("outbound",))])
+def test_the_two_directions_do_not_import_each_other(graph: Graph, side: str, others: tuple[str, ...]) -> None:
+    imported = {target for module, targets in graph.items() if module.startswith(side) for target in targets}
+    assert imported and [] == [target for target in imported if target.startswith(others)]
 
 
 def test_the_gate_knows_the_rules_against_overload_only_through_the_seam(graph: Graph) -> None:
@@ -186,7 +198,7 @@ def imports_of_rules(source: str) -> list[str]:
 
 
 def test_the_monitor_knows_the_rules_against_overload_only_by_their_status(sources: dict[str, str]) -> None:
-    reporting = [source for path, source in sources.items() if path.startswith(("monitor/", "page/"))]
+    reporting = [source for path, source in sources.items() if path.startswith(("monitor/", "dashboard/"))]
     assert [] == [name for source in reporting for name in imports_of_rules(source)]
 
 

@@ -20,7 +20,7 @@ QUOTAS = f"{INBOUND}.quotas.enforcement"
 OUR_PACKAGES = ("http_sf", "limits", "msgspec", "redis", "difflib", "sqlite3", "tomllib")
 OPTIONAL = {
     *("aiohttp", "http_sf", "limits", "redis", "tomllib"),
-    *("ezthrottle_provider.page", "ezthrottle_provider.outbound", "ezthrottle_provider.sharing.sync_thread"),
+    *("ezthrottle_provider.dashboard", "ezthrottle_provider.outbound", "ezthrottle_provider.sharing.sync_thread"),
     *(QUOTAS, "ezthrottle_provider.ledger.ledger"),
     *(f"{INBOUND}.identity.resolver", f"{INBOUND}.concurrency.shadow_mode", f"{INBOUND}.wiring.unmatched_routes"),
 }
@@ -114,7 +114,11 @@ SETTINGS = {
     "a path's quota": ({"config": {"routes": [{"path": "/work", "quota": "2/day"}]}}, QUOTAS, OVER_QUOTA),
     "usage_db": ({"config": {"usage_db": "usage.db"}, **TAKE_QUOTA}, "sqlite3", OVER_QUOTA),
     "a dry run": ({"config": {"enforce": False}}, f"{INBOUND}.concurrency.shadow_mode", [200] * 4),
-    "the dashboard": ({"change": "provider.page(token='a token that is long')"}, "ezthrottle_provider.page", USUAL),
+    "the dashboard": (
+        {"change": "provider.page(token='a token that is long')"},
+        "ezthrottle_provider.dashboard",
+        USUAL,
+    ),
     "an update": ({"change": f"provider.update(**{TWO_A_DAY})"}, QUOTAS, OVER_QUOTA),
     "resolve": ({"setup": RESOLVE, "change": "provider.update(resolve=resolve)"}, QUOTAS, OVER_QUOTA),
     "an operator's limit": ({"change": "provider.limit('acme', rps=5)"}, "http_sf", USUAL),

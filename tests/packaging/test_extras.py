@@ -35,10 +35,10 @@ with EZThrottle() as client:
 # `gateway` and `fast` need packages that the environment of this run lacks; ``test_versions`` installs them.
 USES = {
     "outbound": TWO_WORKERS,
-    "server": "import ezthrottle_provider.server.app",
+    "server": "import ezthrottle_provider.job_server.app",
     "metrics": "import ezthrottle_provider.metrics",
     "otel": "import ezthrottle_provider.otel",
-    "redis": "from ezthrottle_provider.sharing.connection.errors import load_redis_py; load_redis_py()",
+    "redis": "from ezthrottle_provider.redis_client.errors import load_redis_py; load_redis_py()",
     "demo": "import ezthrottle_provider.demo.pooled, starlette_ezthrottle, uvicorn",
     "starlette": "import starlette_ezthrottle",
     "django": "import django_ezthrottle.middleware",

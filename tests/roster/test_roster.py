@@ -9,11 +9,11 @@ import pytest
 
 from ezthrottle_provider import Customer, Provider
 from ezthrottle_provider.config import InboundConfig
+from ezthrottle_provider.redis_client.client import RedisClient
+from ezthrottle_provider.redis_client.key_names import KeyNames
 from ezthrottle_provider.roster import file_store, redis_store
 from ezthrottle_provider.roster.records import KEPT_FOR_S, MAX_REJECTIONS, Profile, Rejection
 from ezthrottle_provider.roster.roster import Roster
-from ezthrottle_provider.sharing.connection.client import RedisClient
-from ezthrottle_provider.sharing.connection.key_names import KeyNames
 
 
 @pytest.fixture(params=["file", "Redis"])

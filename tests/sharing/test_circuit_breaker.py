@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ezthrottle_provider.sharing.circuit_breaker import CircuitBreaker
+from ezthrottle_provider.redis_client.circuit_breaker import CircuitBreaker
 
 pytestmark = pytest.mark.unit
 

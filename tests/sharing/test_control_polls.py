@@ -6,8 +6,8 @@ from contextlib import closing
 
 import pytest
 
-from ezthrottle_provider.sharing.connection.client import RedisClient
-from ezthrottle_provider.sharing.connection.key_names import KeyNames
+from ezthrottle_provider.redis_client.client import RedisClient
+from ezthrottle_provider.redis_client.key_names import KeyNames
 from ezthrottle_provider.sharing.control_store import ControlStore
 
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import gc
 import weakref
 
-from ezthrottle_provider.sharing.connection.client import RedisClient
-from ezthrottle_provider.sharing.connection.key_names import KeyNames
-from ezthrottle_provider.sharing.connection.redis_compat import socket_of
+from ezthrottle_provider.redis_client.client import RedisClient
+from ezthrottle_provider.redis_client.key_names import KeyNames
+from ezthrottle_provider.redis_client.redis_compat import socket_of
 
 
 def test_a_dropped_client_closes_its_connections(store_server):

@@ -12,7 +12,7 @@ from click.testing import CliRunner
 from ezthrottle_provider import Provider
 from ezthrottle_provider.cli import main
 from ezthrottle_provider.config import load
-from ezthrottle_provider.sharing.app_identity import digest
+from ezthrottle_provider.internal.app_identity import digest
 from ezthrottle_provider.sharing.local_app import LocalApp
 from testsupport.redis_servers import redis_cluster
 

@@ -25,11 +25,11 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from ezthrottle_provider.errors import ConfigError
-from ezthrottle_provider.sharing.connection.client import RedisClient, ScriptCall, ServerInfo
-from ezthrottle_provider.sharing.connection.errors import BadReplyError, RedisUnavailableError, reason_of
-from ezthrottle_provider.sharing.connection.key_names import KeyNames
-from ezthrottle_provider.sharing.connection.scripts import Script
-from ezthrottle_provider.sharing.connection.server_connection import (
+from ezthrottle_provider.redis_client.client import RedisClient, ScriptCall, ServerInfo
+from ezthrottle_provider.redis_client.errors import BadReplyError, RedisUnavailableError, reason_of
+from ezthrottle_provider.redis_client.key_names import KeyNames
+from ezthrottle_provider.redis_client.scripts import Script
+from ezthrottle_provider.redis_client.server_connection import (
     MAX_USER_TIMEOUT_S,
     AdaptiveTimeout,
     ConnectionSettings,
@@ -809,9 +809,9 @@ def test_missing_channel_permission_is_reported_as_auth(server: OwnServer) -> No
 
 FORKS = """
 import os, sys, traceback
-from ezthrottle_provider.sharing.connection.client import RedisClient
-from ezthrottle_provider.sharing.connection.key_names import KeyNames
-from ezthrottle_provider.sharing.connection.scripts import Script
+from ezthrottle_provider.redis_client.client import RedisClient
+from ezthrottle_provider.redis_client.key_names import KeyNames
+from ezthrottle_provider.redis_client.scripts import Script
 ECHO = Script("echo", "return ARGV[1]")
 ours = RedisClient(sys.argv[1], None, names=KeyNames("n"), timeout_s=30.0, connect_timeout_s=30.0)
 listener = ours.subscribe("wake")
@@ -858,9 +858,9 @@ GEVENT = """
 from gevent import monkey
 monkey.patch_all()
 import gevent, sys
-from ezthrottle_provider.sharing.connection.client import RedisClient
-from ezthrottle_provider.sharing.connection.key_names import KeyNames
-from ezthrottle_provider.sharing.connection.scripts import Script
+from ezthrottle_provider.redis_client.client import RedisClient
+from ezthrottle_provider.redis_client.key_names import KeyNames
+from ezthrottle_provider.redis_client.scripts import Script
 ECHO = Script("echo", "return ARGV[1]")
 WORK = Script("work", sys.argv[2])
 ours = RedisClient(sys.argv[1], None, names=KeyNames("n"), timeout_s=2.0, connect_timeout_s=2.0)

@@ -9,7 +9,7 @@ import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from ezthrottle_provider.sharing.connection.redis_compat import retries_of, socket_of
+from ezthrottle_provider.redis_client.redis_compat import retries_of, socket_of
 from testsupport.redis_servers import OwnServer
 
 

@@ -16,13 +16,13 @@ import redis
 from ezthrottle_provider import EZThrottle
 from ezthrottle_provider.cli.doctor import _check_sharing
 from ezthrottle_provider.errors import StoreError
-from ezthrottle_provider.sharing.connection import server_connection
-from ezthrottle_provider.sharing.connection.client import RedisClient
-from ezthrottle_provider.sharing.connection.cluster import find_cluster
-from ezthrottle_provider.sharing.connection.errors import RedisUnavailableError
-from ezthrottle_provider.sharing.connection.key_names import KeyNames
-from ezthrottle_provider.sharing.connection.scripts import Script
-from ezthrottle_provider.sharing.connection.server_connection import AdaptiveTimeout
+from ezthrottle_provider.redis_client import server_connection
+from ezthrottle_provider.redis_client.client import RedisClient
+from ezthrottle_provider.redis_client.cluster import find_cluster
+from ezthrottle_provider.redis_client.errors import RedisUnavailableError
+from ezthrottle_provider.redis_client.key_names import KeyNames
+from ezthrottle_provider.redis_client.scripts import Script
+from ezthrottle_provider.redis_client.server_connection import AdaptiveTimeout
 from ezthrottle_provider.sharing.process_status import parse_statuses
 from testsupport.helpers import until
 from testsupport.redis_servers import OwnServer, Proxy, find_server, redis_cluster

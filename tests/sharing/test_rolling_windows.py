@@ -18,8 +18,8 @@ from ezthrottle_provider.ledger.redis_steps import forget_counts, reset_counts
 from ezthrottle_provider.ledger.redis_store import RedisStore
 from ezthrottle_provider.ledger.steps import REJECTS, Count, Entry, Kind, Outcome, Step, storable
 from ezthrottle_provider.loops.steps import run_blocking
-from ezthrottle_provider.sharing.connection.client import RedisClient
-from ezthrottle_provider.sharing.connection.key_names import KeyNames
+from ezthrottle_provider.redis_client.client import RedisClient
+from ezthrottle_provider.redis_client.key_names import KeyNames
 from testsupport.redis_servers import RedisServer
 
 pytestmark = pytest.mark.slow

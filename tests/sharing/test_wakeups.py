@@ -8,10 +8,10 @@ from contextlib import ExitStack, closing
 import pytest
 
 from ezthrottle_provider import Provider
+from ezthrottle_provider.dashboard.runtime_source import source_of
+from ezthrottle_provider.dashboard.workers_source import WorkersSource
 from ezthrottle_provider.inbound.controls import worker_thread
 from ezthrottle_provider.inbound.controls.worker_thread import NextStep, WorkerThread
-from ezthrottle_provider.inbound.provider_source import source_of
-from ezthrottle_provider.page.workers_source import WorkersSource
 from ezthrottle_provider.sharing import customer_lookup
 from ezthrottle_provider.sharing.local_app import LocalApp
 from ezthrottle_provider.sharing.wakeups import Wakeup, wake_workers

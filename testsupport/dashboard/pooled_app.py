@@ -6,8 +6,8 @@ import asyncio
 from typing import Any, Self
 
 from ezthrottle_provider import ASGIFairQueue, FairSemaphore, set_customer
-from ezthrottle_provider.inbound.provider_source import source_of
-from ezthrottle_provider.page.local_source import View
+from ezthrottle_provider.dashboard.local_source import View
+from ezthrottle_provider.dashboard.runtime_source import source_of
 from ezthrottle_provider.testing import FakeClock
 from testsupport.inbound.asgi_calls import Exchange, hello, turns
 

@@ -12,8 +12,8 @@ from ezthrottle_provider.inbound.quotas.report import UsageRow, read_report
 from ezthrottle_provider.ledger import usage
 from ezthrottle_provider.ledger.file_report import open_history
 from ezthrottle_provider.ledger.redis_report import RedisHistory
-from ezthrottle_provider.sharing.connection.client import RedisClient
-from ezthrottle_provider.sharing.connection.key_names import KeyNames
+from ezthrottle_provider.redis_client.client import RedisClient
+from ezthrottle_provider.redis_client.key_names import KeyNames
 
 
 class Row(NamedTuple):

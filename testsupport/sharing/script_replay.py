@@ -6,8 +6,8 @@ publish are replaced by functions that use the test's clock (``SEAMS``).
 
 from __future__ import annotations
 
-from ezthrottle_provider.sharing.connection.key_names import KeyNames
-from ezthrottle_provider.sharing.connection.scripts import Script
+from ezthrottle_provider.redis_client.key_names import KeyNames
+from ezthrottle_provider.redis_client.scripts import Script
 from ezthrottle_provider.sharing.exchange.line_messages import LineRequest
 
 NAMES = KeyNames("ns")

@@ -11,9 +11,9 @@ from os import getpid
 
 import redis
 
-from ezthrottle_provider.sharing.connection.scripts import BURSTS, CENSUS, CHARGE, LINE
 from ezthrottle_provider.sharing.exchange.round_trip import parse_answers, render_calls
 from ezthrottle_provider.sharing.exchange.state import ProcessState
+from ezthrottle_provider.sharing.scripts import BURSTS, CENSUS, CHARGE, LINE
 from testsupport.redis_servers import redis_server
 
 from .script_replay import NAMES, START_US, Replay

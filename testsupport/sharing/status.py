@@ -14,10 +14,10 @@ from ezthrottle_provider.inbound.concurrency.plan_entry import PlanEntry
 from ezthrottle_provider.ledger.patience import Patience
 from ezthrottle_provider.ledger.steps import Step
 from ezthrottle_provider.loops.steps import run_blocking
+from ezthrottle_provider.redis_client.client import RedisClient
+from ezthrottle_provider.redis_client.key_names import KeyNames
 from ezthrottle_provider.scheduling import State
 from ezthrottle_provider.sharing.cluster_status import Overview, read_overview
-from ezthrottle_provider.sharing.connection.client import RedisClient
-from ezthrottle_provider.sharing.connection.key_names import KeyNames
 from testsupport.redis_servers import RedisServer
 
 SECRET = "0123456789abcdef-secret"

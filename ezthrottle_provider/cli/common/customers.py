@@ -14,11 +14,11 @@ from ezthrottle_provider.config.overrides import with_overrides
 from ezthrottle_provider.inbound.customer_finder import CustomerFinder
 from ezthrottle_provider.inbound.quotas.enforcement import Quotas
 from ezthrottle_provider.inbound.quotas.ledger_file import file_of
+from ezthrottle_provider.redis_client.key_names import KeyNames
+from ezthrottle_provider.redis_client.shared_client import SharedClient
 from ezthrottle_provider.roster.file_store import FileStore, path_beside
 from ezthrottle_provider.roster.redis_store import RedisStore
 from ezthrottle_provider.roster.roster import Roster
-from ezthrottle_provider.sharing.connection.key_names import KeyNames
-from ezthrottle_provider.sharing.connection.shared_client import SharedClient
 from ezthrottle_provider.sharing.local_app import LocalApp
 
 from .config import SharedRedis

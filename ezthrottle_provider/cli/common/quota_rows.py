@@ -12,10 +12,10 @@ from ezthrottle_provider.inbound.quotas.units import ReportedUnits
 from ezthrottle_provider.inbound.quotas.windows import Windows
 from ezthrottle_provider.ledger.redis_steps import call_step, read_periods, read_plans
 from ezthrottle_provider.ledger.steps import Step, storable
+from ezthrottle_provider.redis_client.client import RedisClient
+from ezthrottle_provider.redis_client.key_names import KeyNames
 from ezthrottle_provider.scheduling import Caller, Limits
 from ezthrottle_provider.sharing.cluster_status import Overview, QuotaRow
-from ezthrottle_provider.sharing.connection.client import RedisClient
-from ezthrottle_provider.sharing.connection.key_names import KeyNames
 
 _MAX_ROWS: Final = 200
 

@@ -9,9 +9,9 @@ from fnmatch import fnmatchcase
 from ipaddress import ip_address
 from typing import Any, Final
 
+from ezthrottle_provider.dashboard.auth import LOCAL_HOST
 from ezthrottle_provider.gateway.forwarding import GatewayError
 from ezthrottle_provider.inbound.scope import Scope
-from ezthrottle_provider.page.auth import LOCAL_HOST
 
 # Both match "METHOD path". Listings do not queue: they must not wait for an answer to end.
 LISTINGS: Final = re.compile(

@@ -14,6 +14,7 @@ from typing import Final
 from ezthrottle_provider.config import InboundConfig
 from ezthrottle_provider.inbound.servers.host import Hosting
 from ezthrottle_provider.inbound.servers.worker_table import WorkerTable, table_path
+from ezthrottle_provider.internal.app_identity import local_app_id
 from ezthrottle_provider.monitor.commands import Commands
 from ezthrottle_provider.monitor.formatting import describe_occupations, display_name
 from ezthrottle_provider.scheduling import UNENFORCED_POOL, Caller
@@ -22,7 +23,6 @@ from ezthrottle_provider.scheduling.protection.long_requests.spans import PRESEN
 from ezthrottle_provider.scheduling.protection.rules import protection_of
 from ezthrottle_provider.scheduling.protection.status import Occupation
 from ezthrottle_provider.scheduling.protection.thread_cap.rejections import is_in_burst
-from ezthrottle_provider.sharing.app_identity import local_app_id
 
 from .gate import Gate
 from .worker_cap import WorkerCap

@@ -14,8 +14,8 @@ from ezthrottle_provider.inbound.concurrency.gate import Gate
 from ezthrottle_provider.inbound.current import Current
 from ezthrottle_provider.inbound.reporting import Reporter
 from ezthrottle_provider.inbound.servers.host import Hosting
+from ezthrottle_provider.internal.app_identity import absolute, code_file
 from ezthrottle_provider.internal.private_files import current_user
-from ezthrottle_provider.sharing.app_identity import absolute, code_file
 from ezthrottle_provider.sharing.control_messages import ControlMessages, read_messages, sync_messages
 from ezthrottle_provider.sharing.customer_lookup import LookupResponder
 from ezthrottle_provider.sharing.local_app import LocalApp

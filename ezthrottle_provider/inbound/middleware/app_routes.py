@@ -20,10 +20,10 @@ from ezthrottle_provider.inbound.scope import Scope
 from ezthrottle_provider.inbound.wiring.app_views import APPS, AppViews
 from ezthrottle_provider.inbound.wiring.missing_middleware import THIS_PROCESS
 
-from .fastapi_routes import QUOTA_ATTRIBUTE
-from .openapi import document_quotas
 from .routers import MatchedRoute, Router
-from .starlette_router import router_of
+from .starlette.fastapi_routes import QUOTA_ATTRIBUTE
+from .starlette.openapi import document_quotas
+from .starlette.router import router_of
 from .startup_checks import has_only_known_middleware
 
 _MAX_CACHED_POLICIES: Final = 4096

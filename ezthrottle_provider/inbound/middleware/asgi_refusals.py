@@ -10,7 +10,7 @@ from ezthrottle_provider.inbound.refusals import RENDER_REFUSAL, Refusal
 from ezthrottle_provider.inbound.runtime import Runtime
 from ezthrottle_provider.inbound.scope import Message, Receive, Scope, Send
 
-from .starlette_support import call_exception_handler, find_app
+from .starlette.support import call_exception_handler, find_app
 
 
 async def reject(runtime: Runtime, inner: Any, scope: Scope, receive: Receive, send: Send, refusal: Refusal) -> None:

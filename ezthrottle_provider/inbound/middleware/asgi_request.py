@@ -31,8 +31,8 @@ from ezthrottle_provider.scheduling import State, Ticket
 from .admission import Admission
 from .app_routes import AppRoutes
 from .asgi_refusals import reject
+from .starlette.yield_dependencies import YieldDependencies
 from .wait_reports import server_timing
-from .yield_dependencies import YieldDependencies
 
 _GRANTED: Final = State.GRANTED
 # ASGI extensions: a file in place of the body or of a chunk, and the trailers that may follow the body.

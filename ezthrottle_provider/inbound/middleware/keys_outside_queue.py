@@ -14,7 +14,7 @@ from . import limit_checks
 from .error_trackers import hidden_from_sentry
 from .late_metering import copy_scope
 from .metering import charge_key
-from .starlette_support import catch_rejections
+from .starlette.support import catch_rejections
 
 
 def take_by_key_outside_queue(runtime: Runtime, request: Any, cost: KeyedCost, *, may_wait: bool) -> Steps[None]:

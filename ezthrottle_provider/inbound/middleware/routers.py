@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 from ezthrottle_provider.inbound.routes import strip_prefix
 from ezthrottle_provider.inbound.scope import Scope
 
-from .fastapi_routes import DeclaredQuota
+from .starlette.fastapi_routes import DeclaredQuota
 
 _MAX_DEPTH: Final = 20  # how many layers of wrapped apps are searched
 # Middleware keeps the app that it wraps in one of these. Flask's ``wsgi_app`` is a method of the app.

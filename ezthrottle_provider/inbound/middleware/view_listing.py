@@ -10,9 +10,9 @@ from typing import Any, Final
 from ezthrottle_provider.config.path_patterns import SEGMENT, glob_of
 from ezthrottle_provider.inbound.wiring.app_views import ListedView
 
-from .fastapi_routes import QuotaNames, routes_with_quotas
 from .routers import django_template, find_django_or_flask
-from .starlette_support import find_router, is_mount
+from .starlette.fastapi_routes import QuotaNames, routes_with_quotas
+from .starlette.support import find_router, is_mount
 
 _GET: Final = frozenset({"GET"})
 # One atom of a regular expression, and its quantifier.

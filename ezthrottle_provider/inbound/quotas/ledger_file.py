@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Final
 
 from ezthrottle_provider.config import InboundConfig
+from ezthrottle_provider.internal.app_identity import absolute, digest, home_of
 from ezthrottle_provider.internal.private_files import current_user, read_own, state_folder, write_own
 from ezthrottle_provider.internal.running_tests import starting_test
-from ezthrottle_provider.sharing.app_identity import absolute, digest, home_of
 
 TEST_SUFFIX: Final = ".test-ledger"
 

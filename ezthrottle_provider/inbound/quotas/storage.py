@@ -37,8 +37,8 @@ from ezthrottle_provider.sharing.presence import read_processes
 from .ledger_file import TEST_SUFFIX, file_of, is_private, lasting_secret
 
 if TYPE_CHECKING:
-    from ezthrottle_provider.sharing.connection.client import RedisClient
-    from ezthrottle_provider.sharing.connection.key_names import KeyNames
+    from ezthrottle_provider.redis_client.client import RedisClient
+    from ezthrottle_provider.redis_client.key_names import KeyNames
 
 _User = Literal["server", "script", "test client", "test run"]
 _NO_FOLDER: Final = "no folder can be written, so each worker counts quotas for itself: set usage_db or redis_url"

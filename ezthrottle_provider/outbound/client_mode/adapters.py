@@ -13,6 +13,8 @@ from ezthrottle_provider.config import read_section
 from ezthrottle_provider.config.outbound import OutboundConfig, load_outbound
 from ezthrottle_provider.config.schema import MISSING
 from ezthrottle_provider.outbound.http.urls import origin_of
+from ezthrottle_provider.outbound.limiter.pacer import Pacer
+from ezthrottle_provider.outbound.limiter.redis_link import redis_connector
 from ezthrottle_provider.outbound.rules.job import Job
 from ezthrottle_provider.outbound.rules.ratelimit.signed_requests import signature_lasts_s
 from ezthrottle_provider.outbound.rules.retry.client_retries import RetryBudgets
@@ -20,8 +22,6 @@ from ezthrottle_provider.outbound.rules.retry.wait_limits import WaitLimits
 from ezthrottle_provider.outbound.rules.settings import Settings
 
 from .host_guard import HostGuard
-from .pacer.pacer import Pacer
-from .pacer.redis_link import redis_connector
 
 DEFAULT_MAX_WAIT_S: Final = 60.0
 """The ``max_wait`` of adapters that cannot see a timeout of their client."""
@@ -35,7 +35,7 @@ _pacers: dict[Hashable, Pacer] = {}
 
 
 def _pacer_for(settings: Settings, redis_url: str | None) -> Pacer:
-    """Return the pacer (``pacer/pacer.py``) that all clients in this process with the same rate settings share."""
+    """Return the pacer (``limiter/pacer.py``) that all clients of this process with the same rate settings share."""
     config = settings.config
     rates = tuple(
         (name, to.rps, to.max_rps, to.burst, tuple(to.budget), to.max_concurrent, to.max_concurrent_total, to.strict)

@@ -28,6 +28,9 @@ from msgspec import structs
 from ezthrottle_provider.errors import TurnTimeoutError
 from ezthrottle_provider.outbound.http.models import Failure
 from ezthrottle_provider.outbound.http.token_usage import TokenUsage
+from ezthrottle_provider.outbound.limiter.key_state import KeyState
+from ezthrottle_provider.outbound.limiter.pacer import Pacer
+from ezthrottle_provider.outbound.limiter.waiting_line import PacerWaiter
 from ezthrottle_provider.outbound.rules.job import Job
 from ezthrottle_provider.outbound.rules.ratelimit.budgets import NOT_SERVED, Cost
 from ezthrottle_provider.outbound.rules.ratelimit.limiter import RateLimitInfo
@@ -37,9 +40,6 @@ from ezthrottle_provider.outbound.rules.retry.client_retries import rewinder
 from ezthrottle_provider.outbound.rules.retry.wait_limits import WaitLimits
 
 from .adapters import AdapterCore
-from .pacer.key_state import KeyState
-from .pacer.pacer import Pacer
-from .pacer.waiting_line import PacerWaiter
 from .turn import Turn
 
 # Statuses whose body may reveal a rate limit, or used-up credit at the API, for which waiting does not help.

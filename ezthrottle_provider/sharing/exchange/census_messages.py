@@ -12,10 +12,9 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec import msgpack
 
-from ezthrottle_provider.sharing.connection.errors import BadReplyError
-from ezthrottle_provider.sharing.connection.key_names import KeyNames
-
-from .replies import integers
+from ezthrottle_provider.redis_client.errors import BadReplyError
+from ezthrottle_provider.redis_client.key_names import KeyNames
+from ezthrottle_provider.redis_client.replies import integers
 
 PARTS_PER_REQUEST: Final = 1000
 

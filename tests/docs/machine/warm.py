@@ -20,7 +20,7 @@ import traceback
 
 LIBRARIES = """
     aiohttp django.core.management django.test fastapi flask httpx prometheus_client redis requests rich.table
-    ezthrottle_provider.cli ezthrottle_provider.inbound.provider ezthrottle_provider.outbound.client
+    ezthrottle_provider.cli ezthrottle_provider.provider ezthrottle_provider.outbound.client
 """.split()
 STREAMS = (0, 1, 2)
 

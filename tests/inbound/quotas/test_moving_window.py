@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from ezthrottle_provider.loops import is_in_loop
-from ezthrottle_provider.sharing.connection.client import RedisClient
+from ezthrottle_provider.redis_client.client import RedisClient
 from testsupport.frameworks.deployments import ADDRESS, Deployment, in_process, in_servers
 from testsupport.helpers import until
 from testsupport.marks import extended_except

@@ -12,7 +12,7 @@ from starlette.responses import Response
 from starlette.testclient import TestClient
 
 from ezthrottle_provider import ASGIFairQueue, Provider, set_customer_async
-from ezthrottle_provider.sharing.connection.key_names import KeyNames
+from ezthrottle_provider.redis_client.key_names import KeyNames
 from tests.ledger.reporting import LABEL, MONTH, execute, serve_as_release
 
 TIERS = {"default": {"quota": "5/month", "overage": "allow", "overage_price": 1, "max_overage": 1}}

@@ -12,8 +12,8 @@ from typing import NamedTuple
 import pytest
 
 from ezthrottle_provider import Customer, Provider, WSGIFairQueue
-from ezthrottle_provider.sharing.connection.client import RedisClient
-from ezthrottle_provider.sharing.connection.key_names import KeyNames
+from ezthrottle_provider.redis_client.client import RedisClient
+from ezthrottle_provider.redis_client.key_names import KeyNames
 from tests.inbound.servers.server_harness import Server
 from testsupport.helpers import ROOT, unused_port
 from testsupport.inbound.usage_rows import read_file, read_redis

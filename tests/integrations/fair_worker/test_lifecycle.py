@@ -189,7 +189,7 @@ def test_if_the_dispatcher_cannot_start_it_says_so_and_serves(gunicorn, tmp_path
 def test_the_app_is_the_first_to_import_what_tells_apps_apart():
     code = "import sys, gunicorn_ezthrottle, ezthrottle_provider.inbound.servers.dispatcher; print(*sys.modules)"
     modules = subprocess.check_output([sys.executable, "-c", code], text=True).split()
-    assert "gunicorn_ezthrottle.worker" in modules and "ezthrottle_provider.sharing.app_identity" not in modules
+    assert "gunicorn_ezthrottle.worker" in modules and "ezthrottle_provider.internal.app_identity" not in modules
 
 
 @pytest.mark.extended

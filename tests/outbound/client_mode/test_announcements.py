@@ -9,7 +9,7 @@ import pytest
 from ezthrottle_provider import Throttle
 from ezthrottle_provider.errors import TurnTimeoutError
 from ezthrottle_provider.outbound.client_mode import adapters
-from ezthrottle_provider.outbound.client_mode.pacer.redis_link import REJOIN_S
+from ezthrottle_provider.outbound.limiter.redis_link import REJOIN_S
 from testsupport.redis_servers import OwnServer, Proxy
 
 pytestmark = pytest.mark.usefixtures("patient_redis")

@@ -16,7 +16,7 @@ from ezthrottle_provider import Throttle
 from ezthrottle_provider.errors import TurnTimeoutError
 from ezthrottle_provider.httpx import EZThrottleTransport
 from ezthrottle_provider.outbound.client_mode import adapters
-from ezthrottle_provider.outbound.client_mode.pacer.wait_causes import CauseClock, call_log
+from ezthrottle_provider.outbound.limiter.wait_causes import CauseClock, call_log
 from testsupport.helpers import until
 from testsupport.inbound.asgi_calls import turns
 

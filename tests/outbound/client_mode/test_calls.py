@@ -24,8 +24,8 @@ from hypothesis import strategies as st
 from ezthrottle_provider import Throttle
 from ezthrottle_provider.errors import TurnTimeoutError
 from ezthrottle_provider.outbound.client_mode import adapters
-from ezthrottle_provider.outbound.client_mode.pacer.spending import Spending
 from ezthrottle_provider.outbound.client_mode.sdk_responses import find_response
+from ezthrottle_provider.outbound.limiter.spending import Spending
 from testsupport.helpers import until
 
 HOST = "api.example.com"

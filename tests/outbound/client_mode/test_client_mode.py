@@ -27,9 +27,9 @@ from urllib3 import Timeout
 from ezthrottle_provider.config.outbound import load_outbound
 from ezthrottle_provider.httpx import AsyncEZThrottleTransport, EZThrottleTransport
 from ezthrottle_provider.outbound.client_mode.adapters import AdapterCore
-from ezthrottle_provider.outbound.client_mode.pacer.pacer import Pacer
-from ezthrottle_provider.outbound.client_mode.pacer.redis_link import REDIS_TIMEOUT_S
-from ezthrottle_provider.outbound.client_mode.pacer.waiting_line import PacerWaiter
+from ezthrottle_provider.outbound.limiter.pacer import Pacer
+from ezthrottle_provider.outbound.limiter.redis_link import REDIS_TIMEOUT_S
+from ezthrottle_provider.outbound.limiter.waiting_line import PacerWaiter
 from ezthrottle_provider.outbound.rules.retry import policy
 from ezthrottle_provider.outbound.rules.settings import Settings
 from ezthrottle_provider.requests import EZThrottleAdapter
@@ -361,7 +361,7 @@ def test_closed_clients_leave_no_threads(
     destination: API, store_server: RedisServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for module in ("pacer", "redis_link"):
-        monkeypatch.setattr(f"ezthrottle_provider.outbound.client_mode.pacer.{module}.THREAD_IDLE_S", 0.2)
+        monkeypatch.setattr(f"ezthrottle_provider.outbound.limiter.{module}.THREAD_IDLE_S", 0.2)
     before = set(threading.enumerate())
 
     def pacer_threads() -> int:

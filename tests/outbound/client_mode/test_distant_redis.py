@@ -93,7 +93,7 @@ def test_the_outage_begins_with_a_failed_call_and_is_logged(
     async def respond(_: web.Request) -> web.Response:
         return web.Response(text=caplog.text)
 
-    monkeypatch.setattr("ezthrottle_provider.outbound.client_mode.pacer.redis_link.REDIS_TIMEOUT_S", 0.6)
+    monkeypatch.setattr("ezthrottle_provider.outbound.limiter.redis_link.REDIS_TIMEOUT_S", 0.6)
     destination.always = respond
     distant.black_hole()
     log_at_arrival = caller("requests", redis_url=url_of(distant), max_wait=30)(destination.url).text

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from ezthrottle_provider.config.outbound import load_outbound
-from ezthrottle_provider.outbound.client_mode.pacer.pacer import Pacer
-from ezthrottle_provider.outbound.client_mode.pacer.waiting_line import PacerWaiter
+from ezthrottle_provider.outbound.limiter.pacer import Pacer
+from ezthrottle_provider.outbound.limiter.waiting_line import PacerWaiter
 from ezthrottle_provider.outbound.rules.job import Job
 from ezthrottle_provider.outbound.rules.ratelimit.cooldowns import Scopes
 from ezthrottle_provider.outbound.rules.ratelimit.scopes import FORMER_RULE, scopes_of

@@ -16,9 +16,9 @@ from hypothesis import strategies as st
 from ezthrottle_provider import Throttle
 from ezthrottle_provider.errors import TurnTimeoutError
 from ezthrottle_provider.outbound.client_mode import adapters
-from ezthrottle_provider.outbound.client_mode.pacer.deadlines import DeadlineCheck
-from ezthrottle_provider.outbound.client_mode.pacer.granting import Granting
-from ezthrottle_provider.outbound.client_mode.pacer.timetable import Timetable
+from ezthrottle_provider.outbound.limiter.deadlines import DeadlineCheck
+from ezthrottle_provider.outbound.limiter.granting import Granting
+from ezthrottle_provider.outbound.limiter.timetable import Timetable
 
 HOST = "api.example.com"
 WAITERS = 3_000

@@ -10,12 +10,12 @@ from contextlib import closing
 
 import pytest
 
-from ezthrottle_provider.outbound.client_mode.pacer.machine.file import MachineFile
-from ezthrottle_provider.outbound.client_mode.pacer.machine.state import SharedState
-from ezthrottle_provider.outbound.client_mode.pacer.messages import parse_slots, slots_call
-from ezthrottle_provider.outbound.client_mode.pacer.redis_link import redis_connector
-from ezthrottle_provider.outbound.client_mode.pacer.round_trip import NAMES
-from ezthrottle_provider.outbound.client_mode.pacer.slots import Slots
+from ezthrottle_provider.outbound.limiter.machine.file import MachineFile
+from ezthrottle_provider.outbound.limiter.machine.state import SharedState
+from ezthrottle_provider.outbound.limiter.messages import parse_slots, slots_call
+from ezthrottle_provider.outbound.limiter.redis_link import redis_connector
+from ezthrottle_provider.outbound.limiter.round_trip import NAMES
+from ezthrottle_provider.outbound.limiter.slots import Slots
 from ezthrottle_provider.outbound.rules.ratelimit.limiter import RateLimiter, RateLimitInfo, RateSettings
 from testsupport.helpers import until
 from testsupport.redis_servers import RedisServer

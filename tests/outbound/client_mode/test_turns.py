@@ -163,7 +163,7 @@ def test_the_real_usage_replaces_the_stated_cost() -> None:
 
 
 def test_a_wait_for_tokens_is_logged_as_that(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("ezthrottle_provider.outbound.client_mode.pacer.pacer._LONG_WAIT_S", 0.05)
+    monkeypatch.setattr("ezthrottle_provider.outbound.limiter.pacer._LONG_WAIT_S", 0.05)
     throttle = Throttle(max_wait=1, destinations={HOST: {"rps": 1_000, "budget": ["100 tokens/day", "50/day"]}})
     assert [True, False] == [may_start(throttle, cost={"tokens": 80}) for _ in range(2)]
     until(lambda: "waiting longer than usual: 1 wait for the budget of tokens\n" in caplog.text)

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, seed
 from hypothesis import strategies as st
 
-from ezthrottle_provider.outbound.client_mode.pacer.waiting_line import PacerWaiter, WaitingLine
+from ezthrottle_provider.outbound.limiter.waiting_line import PacerWaiter, WaitingLine
 from testsupport.helpers import lines_run_by
 
 pytestmark = pytest.mark.unit

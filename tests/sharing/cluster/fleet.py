@@ -16,10 +16,10 @@ from typing import Any
 from ezthrottle_provider.inbound.request_context import RequestContext
 from ezthrottle_provider.scheduling import Caller, Limits, RequestClass, Scheduler, State
 from ezthrottle_provider.scheduling.protection.rules import PoolProtection, protection_of
-from ezthrottle_provider.sharing.connection.scripts import CHARGE, LINE
 from ezthrottle_provider.sharing.exchange.line_messages import LineReply
 from ezthrottle_provider.sharing.exchange.messages import ChargeReply, SyncReply
 from ezthrottle_provider.sharing.exchange.state import REPLY_TIMEOUT_S, ProcessState
+from ezthrottle_provider.sharing.scripts import CHARGE, LINE
 from testsupport.sharing.script_replay import START_US, Replay
 
 from . import ledgers

@@ -9,8 +9,8 @@ from hashlib import blake2b
 import msgspec
 from redis.client import NEVER_DECODE
 
-from ezthrottle_provider.sharing.connection.scripts import LINE
 from ezthrottle_provider.sharing.exchange.line_messages import Entry, LineReply, LineRequest, Report
+from ezthrottle_provider.sharing.scripts import LINE
 from testsupport.sharing.script_replay import NAMES, START_US, Replay
 
 LIMIT = "t/default"

@@ -12,10 +12,9 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from msgspec import msgpack
 
+from ezthrottle_provider.redis_client.errors import BadReplyError
 from ezthrottle_provider.scheduling.protection.floods.customers import MAX_REPORTED
 from ezthrottle_provider.scheduling.protection.floods.slowdown import SAMPLES_PER_CUSTOMER
-from ezthrottle_provider.sharing.connection.errors import BadReplyError
-from ezthrottle_provider.sharing.connection.scripts import BURSTS, CENSUS, read_lua
 from ezthrottle_provider.sharing.exchange.census_messages import (
     BurstSize,
     BurstsRequest,
@@ -27,6 +26,7 @@ from ezthrottle_provider.sharing.exchange.census_messages import (
     WorkersSample,
     WorkersUnanswered,
 )
+from ezthrottle_provider.sharing.scripts import BURSTS, CENSUS, source_of
 from testsupport.sharing.script_replay import NAMES, START_US, Replay, changed, parts
 
 NO_SUMS = (0.0,) * 8
@@ -198,7 +198,7 @@ def test_nothing_lingers_after_the_servers_clock_is_set_back(client):
 
 
 def test_the_script_has_the_bounds_of_the_rules():
-    source = read_lua("census")
+    source = source_of("census")
     assert f"MAX_REPORTED = {MAX_REPORTED} " in source
     assert f"SAMPLES_PER_CUSTOMER = {SAMPLES_PER_CUSTOMER} " in source
 

@@ -9,10 +9,10 @@ import redis
 
 from ezthrottle_provider.scheduling import Caller, Limits, RequestClass, Scheduler
 from ezthrottle_provider.scheduling.protection.rules import PoolProtection
-from ezthrottle_provider.sharing.connection.scripts import LINE
 from ezthrottle_provider.sharing.exchange import redis_load
 from ezthrottle_provider.sharing.exchange.messages import SyncReply
 from ezthrottle_provider.sharing.exchange.state import ProcessState
+from ezthrottle_provider.sharing.scripts import LINE
 from testsupport.sharing.script_replay import changed
 
 from .fleet import Fleet, named

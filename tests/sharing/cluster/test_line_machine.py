@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule, run_state_machine_as_test
 
 from ezthrottle_provider.scheduling.line import Length
-from ezthrottle_provider.sharing.connection.scripts import LINE
+from ezthrottle_provider.sharing.scripts import LINE
 from testsupport.sharing.script_replay import changed
 
 from .line_calls import TTL_MS

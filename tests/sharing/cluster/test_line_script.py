@@ -11,7 +11,7 @@ import pytest
 import redis
 
 from ezthrottle_provider.scheduling.protection.reserves import reserve
-from ezthrottle_provider.sharing.connection.scripts import LINE, read_lua
+from ezthrottle_provider.sharing.scripts import LINE, source_of
 from testsupport.sharing.script_replay import NAMES
 
 from .line_calls import TTL_MS, Calls, entry, path_of, turns_of
@@ -283,7 +283,7 @@ def test_the_numbers_of_the_reserve_are_those_of_one_process(client):
         [reserve.reserve_for(load, size, measured_s=ms / 1000, is_stuck=False), reserve.places_for(load, size)]
         for size, load, ms in cases
     ]
-    assert expected == client.eval(read_lua("line_reserve") + compute, 0, msgspec.json.encode(cases))
+    assert expected == client.eval(source_of("line_reserve") + compute, 0, msgspec.json.encode(cases))
 
 
 @pytest.mark.parametrize("size", [4, 5, 8, 12, 33, 100])

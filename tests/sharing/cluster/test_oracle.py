@@ -9,7 +9,7 @@ import redis
 
 from ezthrottle_provider.ledger import totals
 from ezthrottle_provider.scheduling import Limits
-from ezthrottle_provider.sharing.connection.scripts import LINE
+from ezthrottle_provider.sharing.scripts import LINE
 from testsupport.sharing.script_replay import changed
 
 from .fleet import BALANCERS, MACHINE, Fleet, named

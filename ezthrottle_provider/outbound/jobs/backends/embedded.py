@@ -17,8 +17,6 @@ from msgspec import structs
 from ezthrottle_provider.config import Config
 from ezthrottle_provider.config.outbound import load_outbound
 from ezthrottle_provider.errors import JobError, JobNotFoundError, StoreError
-from ezthrottle_provider.outbound.client_mode.pacer.redis_link import redis_connector
-from ezthrottle_provider.outbound.client_mode.pacer.resuming import resume_transports
 from ezthrottle_provider.outbound.http.client import HTTPTransport
 from ezthrottle_provider.outbound.http.models import Failure, RawResponse, Request
 from ezthrottle_provider.outbound.jobs.deliveries import WEBHOOK_DELAY_MS, new_credentials, parse_event
@@ -38,6 +36,8 @@ from ezthrottle_provider.outbound.jobs.states import (
 from ezthrottle_provider.outbound.jobs.stories import JobStory, story_of
 from ezthrottle_provider.outbound.jobs.webhooks.lookup import find_receiver, list_deliveries
 from ezthrottle_provider.outbound.jobs.webhooks.secrets import WebhookSecrets
+from ezthrottle_provider.outbound.limiter.redis_link import redis_connector
+from ezthrottle_provider.outbound.limiter.resuming import resume_transports
 from ezthrottle_provider.outbound.rules.job import Job
 from ezthrottle_provider.outbound.rules.ratelimit.pauses import Resumption, parse_destination
 from ezthrottle_provider.outbound.rules.retry.policy import UNKNOWN

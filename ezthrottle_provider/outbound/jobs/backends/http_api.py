@@ -1,7 +1,7 @@
 """The ``/client`` HTTP API that ``remote.Remote`` calls. Both sides exchange this package's structs as JSON.
 
 ``ezthrottle serve`` offers it to ``EZThrottle("key", url=...)``, and the owner of a SQLite file offers it to other
-local processes (``shared_sqlite``). Programs in other languages use ``/jobs`` (``ezthrottle_provider.server``).
+local processes (``shared_sqlite``). Programs in other languages use ``/jobs`` (``ezthrottle_provider.job_server``).
 The operator is the ``Tenant`` with an empty name. ``/events`` sends an application's own events as webhooks.
 """
 
@@ -369,7 +369,7 @@ def local_app(backend: Embedded, is_stopping: Callable[[], bool]) -> Starlette:
 
 
 async def health(request: Request) -> Response:
-    """``GET /health``: liveness and queue sizes. ``/ready`` (``server/app.py``) says if jobs are accepted."""
+    """``GET /health``: liveness and queue sizes. ``/ready`` (``job_server/app.py``) says if jobs are accepted."""
     jobs: TenantJobs | None = request.app.state.jobs
     if jobs is None:
         return json_response(DRAINING)

@@ -11,9 +11,9 @@ from weakref import WeakKeyDictionary
 
 from ezthrottle_provider.config.outbound import OutboundConfig
 from ezthrottle_provider.errors import StoreInUseError
+from ezthrottle_provider.internal.app_identity import absolute
 from ezthrottle_provider.internal.process_hooks import register_at_fork
 from ezthrottle_provider.outbound.rules.settings import Settings
-from ezthrottle_provider.sharing.app_identity import absolute
 
 RUNNING_ENGINES: WeakKeyDictionary[object, OutboundConfig] = WeakKeyDictionary()
 """The backends of this process that send jobs."""

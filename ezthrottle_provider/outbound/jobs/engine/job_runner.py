@@ -16,13 +16,13 @@ from collections.abc import Callable, Mapping
 from functools import partial
 
 from ezthrottle_provider.errors import OverBudgetError, StoreError
-from ezthrottle_provider.outbound.client_mode.pacer.permits import PREPARE_S
 from ezthrottle_provider.outbound.http.models import TOO_LATE, BeforeSend, Failure, RawResponse, Request, Transport
 from ezthrottle_provider.outbound.jobs.states import CANCELLED, JobOutcome, PendingJob
 from ezthrottle_provider.outbound.jobs.stores.interface import Store
 from ezthrottle_provider.outbound.jobs.waits import Wait
 from ezthrottle_provider.outbound.jobs.webhooks.endpoints import Receivers
 from ezthrottle_provider.outbound.jobs.webhooks.secrets import WebhookSecrets
+from ezthrottle_provider.outbound.limiter.permits import PREPARE_S
 from ezthrottle_provider.outbound.rules.ratelimit.budgets import BudgetReservation
 from ezthrottle_provider.outbound.rules.ratelimit.pauses import Resumption, budget_marker, total_marker
 from ezthrottle_provider.outbound.rules.retry.policy import OVER_BUDGET

@@ -18,8 +18,8 @@ from math import inf
 from typing import Final
 
 from ezthrottle_provider.errors import StoreError
-from ezthrottle_provider.outbound.client_mode.pacer.key_state import KeyState
 from ezthrottle_provider.outbound.jobs.states import PendingJob
+from ezthrottle_provider.outbound.limiter.key_state import KeyState
 from ezthrottle_provider.outbound.rules.ratelimit.cooldowns import Cooldowns, StallDetector
 from ezthrottle_provider.outbound.rules.ratelimit.limiter import RateLimiter
 from ezthrottle_provider.outbound.rules.retry.budget import RetryBudget

@@ -1,7 +1,7 @@
 """Totals: the rate and the budgets that all API keys of a tenant share at one destination. No clock and no I/O.
 
 A request asks the total's *ledger* for a *permit*: a send time in the next moments, with its cost charged. If there is
-none, its key gets a place in the *line*, and is told when to ask again. ``pacer/lua/total.lua`` has the same rules,
+none, its key gets a place in the *line*, and is told when to ask again. ``limiter/lua/total.lua`` has the same rules,
 and calls a permit a "turn".
 
 Rule 1: send times are the total's interval apart, and those of one key are also that key's interval apart.

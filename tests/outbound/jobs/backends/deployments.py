@@ -15,9 +15,9 @@ from typing import Any
 import pytest
 
 from ezthrottle_provider import AsyncEZThrottle, EZThrottle
+from ezthrottle_provider.job_server.app import make_app
 from ezthrottle_provider.keys.keyring import Keyring
 from ezthrottle_provider.keys.storage import FileKeyStorage
-from ezthrottle_provider.server.app import make_app
 from testsupport.outbound.job_server import OPERATOR_KEY, serving
 
 OWNER = """

@@ -11,12 +11,12 @@ from click.testing import CliRunner
 
 from ezthrottle_provider.cli import main
 from ezthrottle_provider.errors import StoreInUseError
+from ezthrottle_provider.job_server.app import make_app
 from ezthrottle_provider.keys.keyring import Keyring
 from ezthrottle_provider.keys.storage import FileKeyStorage
 from ezthrottle_provider.outbound.client import EZThrottle
 from ezthrottle_provider.outbound.jobs.stores.sqlite.backup import back_up, restore
 from ezthrottle_provider.outbound.jobs.stores.sqlite.store import SQLiteStore
-from ezthrottle_provider.server.app import make_app
 from testsupport.outbound.fake_api import API
 from testsupport.outbound.job_server import serving
 

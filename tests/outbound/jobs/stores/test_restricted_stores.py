@@ -17,9 +17,9 @@ from ezthrottle_provider.outbound.jobs.stores.redis.connections import Connectio
 from ezthrottle_provider.outbound.jobs.stores.redis.encoding import KEYS
 from ezthrottle_provider.outbound.jobs.stores.redis.scripts import BATCH
 from ezthrottle_provider.outbound.jobs.stores.sqlite.schema import StoreFile
-from ezthrottle_provider.sharing.connection.client import RedisClient
-from ezthrottle_provider.sharing.connection.key_names import KeyNames
-from ezthrottle_provider.sharing.connection.scripts import Script
+from ezthrottle_provider.redis_client.client import RedisClient
+from ezthrottle_provider.redis_client.key_names import KeyNames
+from ezthrottle_provider.redis_client.scripts import Script
 from testsupport.helpers import until
 from testsupport.redis_servers import redis_server
 

@@ -15,11 +15,11 @@ from click.testing import CliRunner
 
 from ezthrottle_provider import EZThrottle, verify_webhook_signature
 from ezthrottle_provider.cli import main
+from ezthrottle_provider.dashboard.app import PageRequest
 from ezthrottle_provider.errors import JobError
+from ezthrottle_provider.job_server.app import make_app
 from ezthrottle_provider.keys.keyring import Keyring
 from ezthrottle_provider.keys.storage import FileKeyStorage
-from ezthrottle_provider.page.app import PageRequest
-from ezthrottle_provider.server.app import make_app
 from testsupport.dashboard.simulation import MonitorSimulation
 from testsupport.helpers import until
 from testsupport.outbound.fake_api import API, closed_port, respond_by_path, respond_when

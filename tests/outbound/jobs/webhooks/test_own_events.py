@@ -15,10 +15,10 @@ from standardwebhooks import Webhook, WebhookVerificationError
 
 from ezthrottle_provider import AsyncEZThrottle, EZThrottle
 from ezthrottle_provider.errors import IdempotencyError, JobError, JobNotFoundError
+from ezthrottle_provider.job_server.app import make_app
 from ezthrottle_provider.keys.keyring import Keyring
 from ezthrottle_provider.keys.storage import FileKeyStorage
 from ezthrottle_provider.outbound.jobs.deliveries import parse_event
-from ezthrottle_provider.server.app import make_app
 from testsupport.helpers import until
 from testsupport.outbound.fake_api import API, api, respond_by_path
 from testsupport.outbound.fixtures import FAST_WEBHOOK_SCHEDULE, Clients, stores

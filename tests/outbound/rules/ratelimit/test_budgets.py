@@ -18,20 +18,20 @@ from ezthrottle_provider import EZThrottle
 from ezthrottle_provider.config.outbound import DestinationEntry, OutboundConfig
 from ezthrottle_provider.errors import ConfigError, OverBudgetError
 from ezthrottle_provider.httpx import AsyncEZThrottleTransport, EZThrottleTransport
-from ezthrottle_provider.outbound.client_mode.pacer.messages import (
+from ezthrottle_provider.outbound.http.token_usage import UsageReader
+from ezthrottle_provider.outbound.limiter.messages import (
     RemainingReport,
     RequestCost,
     SharedBudget,
     budget_call,
     parse_verdicts,
 )
-from ezthrottle_provider.outbound.http.token_usage import UsageReader
 from ezthrottle_provider.outbound.rules.ratelimit.budgets import BudgetAmount, BudgetReservation, Budgets, Remaining
 from ezthrottle_provider.outbound.rules.ratelimit.headers import parse_rate_limit_headers
 from ezthrottle_provider.outbound.rules.ratelimit.llm_tokens import Estimator, cost_of_usage
 from ezthrottle_provider.outbound.rules.settings import Settings
-from ezthrottle_provider.sharing.connection.client import RedisClient
-from ezthrottle_provider.sharing.connection.key_names import KeyNames
+from ezthrottle_provider.redis_client.client import RedisClient
+from ezthrottle_provider.redis_client.key_names import KeyNames
 from testsupport.helpers import until
 from testsupport.outbound.fake_api import API
 from testsupport.outbound.fixtures import stores

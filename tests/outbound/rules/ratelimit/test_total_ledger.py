@@ -12,9 +12,9 @@ from uuid import uuid4
 
 import pytest
 
-from ezthrottle_provider.outbound.client_mode.pacer.ledgers import Ledgers, LocalLedgers
-from ezthrottle_provider.outbound.client_mode.pacer.redis_ledgers import RedisLedgers
-from ezthrottle_provider.outbound.client_mode.pacer.redis_link import redis_connector
+from ezthrottle_provider.outbound.limiter.ledgers import Ledgers, LocalLedgers
+from ezthrottle_provider.outbound.limiter.redis_ledgers import RedisLedgers
+from ezthrottle_provider.outbound.limiter.redis_link import redis_connector
 from ezthrottle_provider.outbound.rules.ratelimit.budgets import BudgetAmount
 from ezthrottle_provider.outbound.rules.ratelimit.totals import GRACE_S, Answer, Ask, Ledger, Total
 from testsupport.helpers import until

@@ -12,15 +12,15 @@ from contextlib import closing, suppress
 from math import inf
 from typing import Final
 
-from ezthrottle_provider.outbound.client_mode.pacer.key_state import key_name
-from ezthrottle_provider.outbound.client_mode.pacer.messages import slot_keys
-from ezthrottle_provider.outbound.client_mode.pacer.pacer import has_transport
-from ezthrottle_provider.outbound.client_mode.pacer.redis_link import redis_connector
-from ezthrottle_provider.outbound.client_mode.pacer.round_trip import NAMES
+from ezthrottle_provider.outbound.limiter.key_state import key_name
+from ezthrottle_provider.outbound.limiter.messages import slot_keys
+from ezthrottle_provider.outbound.limiter.pacer import has_transport
+from ezthrottle_provider.outbound.limiter.redis_link import redis_connector
+from ezthrottle_provider.outbound.limiter.round_trip import NAMES
 from ezthrottle_provider.outbound.rules.job import Job
 from ezthrottle_provider.outbound.rules.settings import Settings
-from ezthrottle_provider.sharing.connection.errors import BadReplyError, RedisUnavailableError
-from ezthrottle_provider.sharing.connection.scripts import Script
+from ezthrottle_provider.redis_client.errors import BadReplyError, RedisUnavailableError
+from ezthrottle_provider.redis_client.scripts import Script
 
 _log = logging.getLogger("ezthrottle_provider.outbound.engine.transport_watch")
 

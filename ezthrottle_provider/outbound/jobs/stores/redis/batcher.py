@@ -20,8 +20,8 @@ from typing import Any, Final
 
 from ezthrottle_provider.errors import StoreError
 from ezthrottle_provider.outbound.jobs.stores.interface import RESTART_TIMEOUT_S, OnDone, settle
-from ezthrottle_provider.sharing.connection.client import RedisClient
-from ezthrottle_provider.sharing.connection.errors import BadReplyError, RedisUnavailableError
+from ezthrottle_provider.redis_client.client import RedisClient
+from ezthrottle_provider.redis_client.errors import BadReplyError, RedisUnavailableError
 
 from .connections import ScriptCaller, command_failed, store_unavailable
 from .encoding import Encoding

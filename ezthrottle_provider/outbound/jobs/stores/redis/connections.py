@@ -14,11 +14,11 @@ from typing import Any, Final
 
 from ezthrottle_provider.errors import ServerUnreachableError, StoreError
 from ezthrottle_provider.outbound.jobs.stores.interface import RESTART_TIMEOUT_S
-from ezthrottle_provider.sharing.connection.client import RedisClient, ScriptCall
-from ezthrottle_provider.sharing.connection.cluster import find_cluster
-from ezthrottle_provider.sharing.connection.errors import BadReplyError, RedisUnavailableError
-from ezthrottle_provider.sharing.connection.key_names import KeyNames
-from ezthrottle_provider.sharing.connection.spare_connections import SpareConnections
+from ezthrottle_provider.redis_client.client import RedisClient, ScriptCall
+from ezthrottle_provider.redis_client.cluster import find_cluster
+from ezthrottle_provider.redis_client.errors import BadReplyError, RedisUnavailableError
+from ezthrottle_provider.redis_client.key_names import KeyNames
+from ezthrottle_provider.redis_client.spare_connections import SpareConnections
 
 from .encoding import SHARDS, Encoding
 

@@ -12,7 +12,7 @@ from ezthrottle_provider.outbound.jobs.deliveries import WEBHOOK_DELAY_MS
 from ezthrottle_provider.outbound.jobs.states import FAILED_RETENTION_MS, MAYBE_SENT, OUTAGE, RATE_LIMITED, JobLink
 from ezthrottle_provider.outbound.rules.ratelimit.limiter import CATCH_UP_S
 from ezthrottle_provider.outbound.rules.retry import budget as retry_budget
-from ezthrottle_provider.sharing.connection.scripts import Script
+from ezthrottle_provider.redis_client.scripts import Script
 
 from . import encoding, heartbeat
 from .encoding import KEYS, encode_mark

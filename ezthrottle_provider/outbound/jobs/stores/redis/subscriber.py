@@ -10,9 +10,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from ezthrottle_provider.sharing.connection.client import RedisClient
-from ezthrottle_provider.sharing.connection.errors import RedisUnavailableError
-from ezthrottle_provider.sharing.connection.server_connection import Listener
+from ezthrottle_provider.redis_client.client import RedisClient
+from ezthrottle_provider.redis_client.errors import RedisUnavailableError
+from ezthrottle_provider.redis_client.server_connection import Listener
 
 from .connections import store_unavailable
 
