@@ -98,8 +98,8 @@ class Provider:
         gate = runtime.gate
         gate.poll()
         # With ``enforce = false``, a second scheduler simulates the queue.
-        if gate.shadow is not None:
-            gate.shadow.on_tick(gate.clock())
+        if gate.dry_run is not None:
+            gate.dry_run.on_tick(gate.clock())
 
         server = runtime.server_queue.backlog(gate.clock())
         app_pools = runtime.app_pools.snapshots()
@@ -112,7 +112,7 @@ class Provider:
                 customers=customers,
                 server=server,
                 app_pools=app_pools,
-                shadow=None if gate.shadow is None else gate.shadow.scheduler,
+                dry_run=None if gate.dry_run is None else gate.dry_run.scheduler,
             )
         )
 

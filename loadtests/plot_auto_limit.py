@@ -70,7 +70,7 @@ class Recording:
         pool = self._queue.provider.runtime.gate.scheduler.pools["default"]
         while self._now() < _END_S:
             self.readings.append(
-                Reading(self._now(), protection_of(pool).adaptive.window.size, pool.in_flight, pool.waiting)
+                Reading(self._now(), protection_of(pool).automatic.window.size, pool.in_flight, pool.waiting)
             )
             await asyncio.sleep(0.1)
 

@@ -24,7 +24,7 @@ from .common.config import SharedRedis, load_app_config
 from .common.enforcement import read_notes
 from .common.local_app import find_local_app, no_app_text
 from .common.output import CommandError, Output
-from .common.redis import ClusterReader, redis_options
+from .common.redis import FleetReader, redis_options
 from .on_off import reached_by, stored_for
 
 _MAX_NAME_LENGTH: Final = 512
@@ -245,7 +245,7 @@ def _send(config: InboundConfig, shared: SharedRedis | None, edits: Edits) -> _S
 
 def _send_to_redis(shared: SharedRedis, edits: Edits) -> Changes:
     paused: set[str] = set()
-    with ClusterReader(shared) as redis:
+    with FleetReader(shared) as redis:
         store = ControlStore(redis.names, on_paused=paused.update)
         # A customer's limits add to those that Redis has.
         redis.run(lambda client, names: store.sync(client))

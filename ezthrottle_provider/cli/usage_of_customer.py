@@ -20,7 +20,7 @@ from .common.config import SharedRedis, load_app_config
 from .common.customers import open_finder
 from .common.local_app import find_local_app
 from .common.output import CommandError, Output, TextTable
-from .common.redis import ClusterReader, redis_options
+from .common.redis import FleetReader, redis_options
 
 _MAX_MATCHES = 20
 _REPORT_OPTIONS = ("output_format", "month", "days", "db")
@@ -57,7 +57,7 @@ def show_customer(ctx: click.Context, /, *, customer: str, **given: str | None) 
 def _read_changes(config: InboundConfig, shared: SharedRedis | None) -> Changes:
     if shared is None:
         return stored_in(find_local_app(config))
-    with ClusterReader(shared) as redis:
+    with FleetReader(shared) as redis:
         return redis.run(read_changes)
 
 

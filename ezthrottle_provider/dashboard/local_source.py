@@ -29,7 +29,7 @@ from ezthrottle_provider.scheduling.flows import Flow
 
 if TYPE_CHECKING:
     from ezthrottle_provider.outbound.jobs.results import DestinationStatus
-    from ezthrottle_provider.sharing.cluster_status import ProcessRow
+    from ezthrottle_provider.sharing.fleet_status import ProcessRow
 
 
 _MAX_REJECTED_ROWS: Final = 20  # extra rows for customers that have only rejected requests
@@ -38,8 +38,8 @@ _DUPLICATE_WINDOW_S: Final = 10.0
 
 
 @dataclass(frozen=True, slots=True)
-class AdaptiveLimitRow:
-    """The adaptive concurrency limit of a pool, and a sentence with the latencies that led to it (``evidence``)."""
+class AutomaticLimitRow:
+    """The automatic concurrency limit of a pool, and a sentence with the latencies that led to it (``evidence``)."""
 
     pool: str
     slots: int
@@ -66,7 +66,7 @@ class View:
     processes: Sequence[ProcessRow] = ()
     destinations: Mapping[str, DestinationStatus] = field(default_factory=dict)
     enforce: bool = True  # false if limits are only observed
-    adaptive_limits: Sequence[AdaptiveLimitRow] = ()
+    automatic_limits: Sequence[AutomaticLimitRow] = ()
     timeline: Sequence[TimelineEntry] = ()
     overrides: Mapping[str, str] = field(default_factory=dict)  # by customer: a text with the operator's changes
     wall_time: float = 0.0  # Unix time
@@ -140,7 +140,9 @@ class ProviderSource:
 
         rejected = count_rejections(samples)
         pools = latest.pools.values()
-        limits = [AdaptiveLimitRow(name, one.slots, one.evidence) for name, one in latest.pools.items() if one.evidence]
+        limits = [
+            AutomaticLimitRow(name, one.slots, one.evidence) for name, one in latest.pools.items() if one.evidence
+        ]
         return View(
             # The pid is read each time, because the process may have been forked since its start.
             origin=f"process {os.getpid()} on {socket.gethostname()}",
@@ -159,7 +161,7 @@ class ProviderSource:
             destinations=latest.destinations,
             enforce=latest.enforce,
             enforcement=self.enforcement(),
-            adaptive_limits=limits,
+            automatic_limits=limits,
             timeline=monitor.timeline(),
             overrides=self.overrides(),
             wall_time=monitor.wall_time(),

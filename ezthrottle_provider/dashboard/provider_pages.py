@@ -13,8 +13,8 @@ from ezthrottle_provider.internal.app_identity import local_app_id
 
 from .app import Page
 from .auth import Access
-from .cluster_source import ClusterSource
 from .dispatcher_source import LateSource
+from .fleet_source import FleetSource
 from .runtime_source import source_of
 from .token_file import TokenFile
 from .workers_source import WorkersSource
@@ -51,7 +51,7 @@ class ProviderPages:
         source = LateSource(lambda: self._workers if self._has_other_workers() else self._own)
         token_file = TokenFile(runtime.current.config)
         return Page(
-            source if member is None else ClusterSource(member.read_overview, local=source),
+            source if member is None else FleetSource(member.read_overview, local=source),
             access=Access(token_file, token=token, authorize=authorize, secret=runtime.identity.secret),
             actions=actions,
             operator=_Operator(runtime),

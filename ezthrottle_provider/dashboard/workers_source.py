@@ -33,7 +33,7 @@ from ezthrottle_provider.monitor.shares import merge_customers, with_fair_shares
 from ezthrottle_provider.sharing.wakeups import wake_workers
 
 from .local_source import (
-    AdaptiveLimitRow,
+    AutomaticLimitRow,
     CustomerDetails,
     Source,
     View,
@@ -64,7 +64,7 @@ class WorkerReport(msgspec.Struct, frozen=True):
     customers_omitted: int = 0
     routes: Sequence[RouteTiming] = ()
     app_pools: Sequence[AppPoolSnapshot] = ()
-    adaptive_limits: Sequence[AdaptiveLimitRow] = ()
+    automatic_limits: Sequence[AutomaticLimitRow] = ()
     timeline: Sequence[TimelineEntry] = ()
     names: dict[str, str] = {}  # by account
 
@@ -199,7 +199,7 @@ def _with_totals(own: View, reports: Sequence[WorkerReport]) -> View:
         customers_omitted=omitted,
         routes=merge_routes(rows("routes")),
         app_pools=merge_app_pools(rows("app_pools")),
-        adaptive_limits=_merge_limits(reports),
+        automatic_limits=_merge_limits(reports),
         timeline=merge_timelines(rows("timeline")),
     )
 
@@ -221,9 +221,9 @@ def _merge_customers(reports: Sequence[WorkerReport], *, is_complete: bool) -> l
     return with_rejections(with_fair_shares(rows, is_complete=is_complete), +rejected)
 
 
-def _merge_limits(reports: Sequence[WorkerReport]) -> list[AdaptiveLimitRow]:
-    found: dict[str, AdaptiveLimitRow] = {}
-    for row in (row for report in reports for row in report.adaptive_limits):
+def _merge_limits(reports: Sequence[WorkerReport]) -> list[AutomaticLimitRow]:
+    found: dict[str, AutomaticLimitRow] = {}
+    for row in (row for report in reports for row in report.automatic_limits):
         before = found.get(row.pool, replace(row, slots=0, processes=0))
         found[row.pool] = replace(before, slots=before.slots + row.slots, processes=before.processes + 1)
     return list(found.values())

@@ -75,7 +75,7 @@ class Queueing:
     ) -> Ticket:
         """Submit a request to the gate. A dry run does not simulate one that another limit ``would_reject``."""
         gate = self._gate
-        shadow = gate.shadow
+        dry_run = gate.dry_run
         identity = self._identity
         directory = identity.directory
         # A dispatcher holds the slots of the credential.
@@ -91,11 +91,11 @@ class Queueing:
 
         is_unenforced = policy.pool == UNENFORCED_POOL
         is_spared = policy.spares_anonymous and caller.is_unnamed
-        if is_unenforced or is_spared or shadow is not None:
+        if is_unenforced or is_spared or dry_run is not None:
             ticket = gate.force_acquire(now, caller, policy)
             is_simulated = not (is_unenforced or is_spared or would_reject)
-            if shadow is not None and is_simulated and not identity.is_nested_call(scope):
-                shadow.submit(now, ticket)
+            if dry_run is not None and is_simulated and not identity.is_nested_call(scope):
+                dry_run.submit(now, ticket)
             return ticket
 
         if policy.limits or self._current.config.max_concurrent_total or (directory.has_limits and caller.is_limited):
@@ -152,7 +152,7 @@ class Queueing:
         caller: Caller = ticket.context.planned or ticket.caller
         has_own = any(limits is not None and limits.max_concurrent for limits in (caller.limits, caller.tier_limits))
         has_total = bool(self._current.config.max_concurrent_total)
-        return has_own or has_total or protection_of(ticket.pool).adaptive is None
+        return has_own or has_total or protection_of(ticket.pool).automatic is None
 
     def note_customer(self, ticket: Ticket, account: str) -> None:
         """Record that a request is a customer's, so that it does not count against the limits of its address."""

@@ -206,7 +206,7 @@ class Runtime:
         self.monitor: Monitor = Monitor(
             self.gate,
             sending=self.transfers.blocked,
-            state=lambda: (current.enforce, "" if redis.thread is None else redis.thread.degraded_reason),
+            state=lambda: (current.enforce, "" if redis.thread is None else redis.thread.fallback_reason),
             cost_is_time=current.config.cost == "seconds",
             cpu_s=lambda: self.cpu_s(),
             occupations=self.occupations,
@@ -470,8 +470,8 @@ class Runtime:
 
         if has_queue:
             yield self.hints.on_tick
-            if self.gate.shadow is not None:
-                yield self.gate.shadow.on_tick
+            if self.gate.dry_run is not None:
+                yield self.gate.dry_run.on_tick
             yield lambda now: self.long_requests.on_tick(now, self.current.config)
             yield self._update_pool_limits
             yield lambda now: self.windows.on_tick(now, self.current.config)
@@ -490,8 +490,8 @@ class Runtime:
         self._pool_limits.on_tick(now, config, cpu_load=self.hints.cpu_load)
         self.server_queue.configure(config)
 
-        adaptive = protection_of(self.gate.scheduler.pools["default"]).adaptive
-        if adaptive is not None and adaptive.is_confirmed:
+        automatic = protection_of(self.gate.scheduler.pools["default"]).automatic
+        if automatic is not None and automatic.is_confirmed:
             # If the limit loses its grip on this flood, the flood must not count as the usual traffic.
             self.server_queue.shedder.history.clear()
 

@@ -69,8 +69,8 @@ async def relay(jobs: TenantJobs, tenant: Tenant, request: Request) -> Response:
     """
     job = (await read_job(jobs, tenant, request)).with_idempotency_header()
     overloaded: OverloadedOrigins = request.app.state.overloaded
-    is_degraded = overloaded.is_overloaded(time.monotonic(), job.origin) or job.origin in (jobs.backend.paused or ())
-    relayed = not is_degraded and not _needs_queue(job)
+    is_in_fallback = overloaded.is_overloaded(time.monotonic(), job.origin) or job.origin in (jobs.backend.paused or ())
+    relayed = not is_in_fallback and not _needs_queue(job)
     job_id, is_duplicate = await enqueue(jobs, tenant, structs.replace(job, relayed=relayed))
 
     outcome = (await jobs.record(tenant, job_id)).outcome if is_duplicate else None
@@ -83,7 +83,7 @@ async def relay(jobs: TenantJobs, tenant: Tenant, request: Request) -> Response:
         if not is_duplicate and _reports_queuing(outcome):
             overloaded.mark(time.monotonic(), job.origin)
         return await _relayed(jobs, request, job_id, job, outcome)
-    if is_duplicate or not (relayed or is_degraded):
+    if is_duplicate or not (relayed or is_in_fallback):
         return stream(jobs, job_id, job)
 
     if relayed:

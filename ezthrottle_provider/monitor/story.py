@@ -83,7 +83,7 @@ class Part(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class Story:
-    """``customers``, ``app_pools`` and ``found_limit`` (the adaptive limit, or 0) are those of all ``parts``.
+    """``customers``, ``app_pools`` and ``found_limit`` (the automatic limit, or 0) are those of all ``parts``.
 
     ``rejected`` has the customers with a rejection in the last minute.
     """

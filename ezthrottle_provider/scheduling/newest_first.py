@@ -2,7 +2,7 @@
 
 FIFO is the fair order within one key, but fails under overload: the wait grows to the clients' timeout, and then every
 response comes too late. So a customer whose clients keep disconnecting while they wait is served *newest first*
-(adaptive LIFO, as in CockroachDB and at Facebook) until that stops. A long queue alone is not an overload: a bulk
+(automatic LIFO, as in CockroachDB and at Facebook) until that stops. A long queue alone is not an overload: a bulk
 job without timeouts is served in order. Nor is it an overload if one client quits, ending all its requests at once.
 But a strong flood fills its queue within a moment, and so its first requests time out within a moment too. Therefore
 simultaneous disconnects do count while the queue is rejecting new requests. Requests that reach ``max_wait`` together

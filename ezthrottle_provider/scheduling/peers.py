@@ -9,7 +9,7 @@ import msgspec
 from .allowances import Lease
 
 
-class ClusterTotals(msgspec.Struct, frozen=True):
+class FleetTotals(msgspec.Struct, frozen=True):
     """The totals of a pool across all processes, including this one."""
 
     slots: int
@@ -26,7 +26,7 @@ class Peers[F]:
     # Its requests have queued in another process, which shares their charges and shows them on the dashboard.
     is_dispatched: bool = False
 
-    cluster: ClusterTotals | None = None  # None: Redis is not configured, or unavailable
+    cluster: FleetTotals | None = None  # None: Redis is not configured, or unavailable
     total: int | None = None  # ``max_concurrent_total``, if it concerns other processes too
     lease: Lease | None = None  # this process's slots of that, with Redis
     # Requests may have begun to wait that do not stand in the line of a shared limit yet.

@@ -107,8 +107,8 @@ class Picking(Requeuing):
             limits = customer.limits
             has_limits = limits.max_concurrent is not None or limits.rps is not None
             # In an outage, a customer with a backlog keeps to its part of its tier's total.
-            is_degraded = self.shared is not None and self.shared.degraded_processes
-            is_limited = has_limits or is_degraded or pool.needs_checks or pool.protection.may_block
+            is_in_fallback = self.shared is not None and self.shared.fallback_processes
+            is_limited = has_limits or is_in_fallback or pool.needs_checks or pool.protection.may_block
             blocked_by = self.parking.blocking_limit(now, customer, pool) if is_limited else _NOT_PARKED
             queue = customer.contender
             if blocked_by:

@@ -14,8 +14,8 @@ from ezthrottle_provider.monitor.periods import merge_periods
 from ezthrottle_provider.monitor.samples import CustomerState
 from ezthrottle_provider.monitor.shares import merge_customers, without_partial_rates
 from ezthrottle_provider.scheduling import Caller, Limits
-from ezthrottle_provider.sharing.cluster_status import story_of
 from ezthrottle_provider.sharing.exchange.state import ProcessState
+from ezthrottle_provider.sharing.fleet_status import story_of
 from ezthrottle_provider.sharing.process_status import encode_status, parse_statuses
 from ezthrottle_provider.testing import FakeClock
 from tests.dashboard.visits import visit_with_token

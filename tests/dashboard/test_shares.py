@@ -9,7 +9,7 @@ import pytest
 from ezthrottle_provider.monitor.history import recent_rates
 from ezthrottle_provider.monitor.samples import CustomerState
 from ezthrottle_provider.monitor.shares import with_fair_shares
-from ezthrottle_provider.sharing.cluster_status import _merge_customers
+from ezthrottle_provider.sharing.fleet_status import _merge_customers
 from ezthrottle_provider.sharing.process_status import PoolStatus, ProcessStatus
 from tests.dashboard.visits import visit_with_token
 from testsupport.dashboard.simulation import MonitorSimulation

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from ezthrottle_provider.scheduling.peers import ClusterTotals
+from ezthrottle_provider.scheduling.peers import FleetTotals
 from ezthrottle_provider.scheduling.protection.rules import PoolProtection
 from tests.inbound.middleware.wsgi_harness import AppHarness, hello
 
@@ -32,7 +32,7 @@ def announced(*, workers=3, cluster=None, keys=("anna",), **options):
 
 
 def in_redis(workers):
-    return ClusterTotals(slots=2 * workers, verified=1.0, unverified=0.0, processes=workers)
+    return FleetTotals(slots=2 * workers, verified=1.0, unverified=0.0, processes=workers)
 
 
 @pytest.mark.parametrize("cluster", [None, in_redis(1), in_redis(3)], ids=str)

@@ -16,8 +16,8 @@ from ezthrottle_provider.headers import (
     AQUIFER,
     EZTHROTTLE,
     FAMILIES,
+    AdvertisedRate,
     Advice,
-    Pace,
     Policy,
     parse,
     problem,
@@ -64,7 +64,7 @@ def advice(*policies: Policy, rps: float = 12.5, max_concurrent: int = 3, accoun
     return Advice(rps=rps, max_concurrent=max_concurrent, account_queue=account_queue, policies=policies)
 
 
-def read(*pairs: tuple[str | bytes, str | bytes]) -> Pace:
+def read(*pairs: tuple[str | bytes, str | bytes]) -> AdvertisedRate:
     return parse(pairs)
 
 
@@ -256,7 +256,7 @@ def test_retry_after_is_the_same_in_header_and_body(seconds: float):
 
 
 def test_unrelated_headers_are_ignored():
-    assert Pace() == read(("Content-Type", "text/plain"), ("X-EZTHROTTLE-Something", "1"))
+    assert AdvertisedRate() == read(("Content-Type", "text/plain"), ("X-EZTHROTTLE-Something", "1"))
 
 
 @pytest.mark.parametrize("spell", [str.upper, str.lower, str.title, str.encode])
@@ -277,15 +277,17 @@ def test_values_of_different_families_are_combined():
     parsed = read(
         ("x-aquifer-max-concurrent", "7"), ("x-aqueduct-rps", "3"), ("x-ezthrottle-account-queue", "Disabled")
     )
-    assert Pace(rps=3.0, max_concurrent=7, account_queue=False) == parsed
+    assert AdvertisedRate(rps=3.0, max_concurrent=7, account_queue=False) == parsed
 
 
 def test_an_invalid_value_falls_back_to_the_next_family():
-    assert Pace(rps=4.0, ignored=1) == read(("x-aqueduct-rps", "fast"), ("x-ezthrottle-rps", "4"))
+    assert AdvertisedRate(rps=4.0, ignored=1) == read(("x-aqueduct-rps", "fast"), ("x-ezthrottle-rps", "4"))
 
 
 def test_the_first_valid_value_of_a_repeated_header_wins():
-    assert Pace(rps=4.0, ignored=1) == read(("x-aqueduct-rps", ""), ("x-aqueduct-rps", "4"), ("x-aqueduct-rps", "5"))
+    assert AdvertisedRate(rps=4.0, ignored=1) == read(
+        ("x-aqueduct-rps", ""), ("x-aqueduct-rps", "4"), ("x-aqueduct-rps", "5")
+    )
 
 
 @pytest.mark.parametrize(("text", "rps"), [("10", 10.0), ("0.5", 0.5), (".5", 0.5), ("5.", 5.0), ("1e2", 100.0)])
@@ -315,17 +317,17 @@ GARBAGE = [
 
 @pytest.mark.parametrize("value", [*GARBAGE, "1e309", "1e-400", "0.0"])
 def test_an_invalid_rate_is_ignored_and_counted(value: str):
-    assert Pace(ignored=1) == read(("x-ezthrottle-rps", value))
+    assert AdvertisedRate(ignored=1) == read(("x-ezthrottle-rps", value))
 
 
 @pytest.mark.parametrize("value", [*GARBAGE, "1.5", "1e2"])
 def test_an_invalid_concurrency_is_ignored_and_counted(value: str):
-    assert Pace(ignored=1) == read(("x-ezthrottle-max-concurrent", value))
+    assert AdvertisedRate(ignored=1) == read(("x-ezthrottle-max-concurrent", value))
 
 
 @pytest.mark.parametrize("value", [*GARBAGE, "true", "on", "enabled, disabled"])
 def test_an_invalid_queue_mode_is_ignored_and_counted(value: str):
-    assert Pace(ignored=1) == read(("x-ezthrottle-account-queue", value))
+    assert AdvertisedRate(ignored=1) == read(("x-ezthrottle-account-queue", value))
 
 
 texts = st.text() | st.from_regex(r"[0-9.eE+-]{0,12}") | st.sampled_from(["enabled", "disabled"])

@@ -213,7 +213,7 @@ def test_each_event_type_is_logged_at_its_level(caplog: pytest.LogCaptureFixture
         logging.ERROR,  # limiter
         logging.WARNING,  # hint
         logging.INFO,  # reloaded
-        logging.INFO,  # an adaptive limit applies
+        logging.INFO,  # an automatic limit applies
         logging.INFO,  # and is lifted
         logging.WARNING,  # sharing is lost
         logging.WARNING,  # and resumed
@@ -236,7 +236,7 @@ def test_a_redis_outage_and_its_end_are_logged(caplog: pytest.LogCaptureFixture)
     ] == lines_of(caplog, LoggingHook(), *EVENTS[-2:])
 
 
-def test_an_adaptive_limit_is_logged_with_its_customers_and_evidence(caplog: pytest.LogCaptureFixture):
+def test_an_automatic_limit_is_logged_with_its_customers_and_evidence(caplog: pytest.LogCaptureFixture):
     assert [
         "customers 'id:acme', 'ip:192.0.2.7' and 3 more are queued: for 62 s the route pool 'default' has been "
         "limited to "
@@ -332,9 +332,9 @@ def test_a_customers_first_rejection_is_logged_at_once_with_advice(caplog: pytes
     for _ in range(5):
         log.count(rejected(reason="quota"))
     log.count(rejected(reason="predicted_wait", enforced=False))
-    first, shadow = caplog.messages
+    first, dry_run = caplog.messages
     assert first.startswith("rejected 1 request of customer 'acme': quota 1. Its quota is used up, so")
-    assert shadow.startswith("would have rejected (enforce = false) 1 request of customer 'acme': predicted_wait 1. ")
+    assert dry_run.startswith("would have rejected (enforce = false) 1 request of customer 'acme': predicted_wait 1. ")
 
 
 def test_a_rejected_customer_has_one_line_a_minute_with_the_number_and_the_reasons(caplog: pytest.LogCaptureFixture):

@@ -22,7 +22,7 @@ OPTIONAL = {
     *("aiohttp", "http_sf", "limits", "redis", "tomllib"),
     *("ezthrottle_provider.dashboard", "ezthrottle_provider.outbound", "ezthrottle_provider.sharing.sync_thread"),
     *(QUOTAS, "ezthrottle_provider.ledger.ledger"),
-    *(f"{INBOUND}.identity.resolver", f"{INBOUND}.concurrency.shadow_mode", f"{INBOUND}.wiring.unmatched_routes"),
+    *(f"{INBOUND}.identity.resolver", f"{INBOUND}.concurrency.dry_run", f"{INBOUND}.wiring.unmatched_routes"),
 }
 ONLY_WITH_A_FRAMEWORK = {"anyio", "click", "difflib", "django", "fastapi", "flask", "jinja2", "sqlite3", "starlette"}
 
@@ -113,7 +113,7 @@ SETTINGS = {
     "a tier's strategy": ({"config": {"tiers": {"unverified": ROLLING}}}, QUOTAS, OVER_QUOTA),
     "a path's quota": ({"config": {"routes": [{"path": "/work", "quota": "2/day"}]}}, QUOTAS, OVER_QUOTA),
     "usage_db": ({"config": {"usage_db": "usage.db"}, **TAKE_QUOTA}, "sqlite3", OVER_QUOTA),
-    "a dry run": ({"config": {"enforce": False}}, f"{INBOUND}.concurrency.shadow_mode", [200] * 4),
+    "a dry run": ({"config": {"enforce": False}}, f"{INBOUND}.concurrency.dry_run", [200] * 4),
     "the dashboard": (
         {"change": "provider.page(token='a token that is long')"},
         "ezthrottle_provider.dashboard",

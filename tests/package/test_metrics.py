@@ -101,7 +101,7 @@ def test_each_request_is_counted_once_by_how_it_ended():
         assert count == value(hook, "customer_requests_total", outcome=outcome, customer="acme")
 
 
-def test_a_shadow_mode_rejection_is_counted_but_is_not_the_requests_outcome():
+def test_a_dry_run_rejection_is_counted_but_is_not_the_requests_outcome():
     hook = PrometheusHook()
     hook(rejected(enforced=False))
     hook(finished())
@@ -228,7 +228,7 @@ def test_gauges_are_read_from_the_snapshot_at_the_scrape():
     assert 40.0 == value(hook, "customer_waiting", customer="other")
 
 
-def test_the_slots_gauge_is_infinite_without_a_fixed_or_adaptive_limit():
+def test_the_slots_gauge_is_infinite_without_a_fixed_or_automatic_limit():
     def pool(name: str, capacity: float | None) -> PoolSnapshot:
         return PoolSnapshot(
             name=name, slots=32, in_flight=1, waiting=0, streams=0, customers=(), capacity=capacity, automatic=True

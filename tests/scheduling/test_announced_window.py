@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ezthrottle_provider.scheduling.protection.adaptive.announced_window import AnnouncedWindow
+from ezthrottle_provider.scheduling.protection.automatic.announced_window import AnnouncedWindow
 
 
 def test_window_starts_again_after_days_without_a_request():

@@ -9,9 +9,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ezthrottle_provider import Provider
-from ezthrottle_provider.scheduling.protection.adaptive.flood_reports import FloodReport, RouteBaseline
-from ezthrottle_provider.scheduling.protection.adaptive.latency_baseline import LogMean
-from ezthrottle_provider.scheduling.protection.adaptive.window import Slowdown
+from ezthrottle_provider.scheduling.protection.automatic.flood_reports import FloodReport, RouteBaseline
+from ezthrottle_provider.scheduling.protection.automatic.latency_baseline import LogMean
+from ezthrottle_provider.scheduling.protection.automatic.window import Slowdown
 from ezthrottle_provider.scheduling.protection.floods.customers import LOOK_S
 from ezthrottle_provider.scheduling.protection.rules import protection_of
 from ezthrottle_provider.sharing.flood_board import Posting, RedisBoard, encode_posting, parse_posting
@@ -160,7 +160,7 @@ def test_a_flood_at_night_is_limited_as_soon_as_others_return():
     simulation = Simulation(DATABASE, USUAL_FLOODS["at night"], queue=NOTHING_SET)
     simulation.run(252.0)
     (provider,) = simulation.providers
-    assert protection_of(provider.runtime.gate.scheduler.pools["default"]).adaptive.window.size < 2 * DATABASE.capacity
+    assert protection_of(provider.runtime.gate.scheduler.pools["default"]).automatic.window.size < 2 * DATABASE.capacity
 
 
 @pytest.mark.parametrize("path", ["/", "/export"])

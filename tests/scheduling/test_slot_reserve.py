@@ -211,7 +211,7 @@ def test_invented_keys_gain_no_slot():
 
 def test_a_credential_skips_the_slow_start_of_the_flooder_of_its_address():
     queue = with_reserve(is_kept=False)
-    protection_of(queue.pool).set_adaptive(queue.now, (1, float("inf")))
+    protection_of(queue.pool).set_automatic(queue.now, (1, float("inf")))
     flood = submit(queue, unnamed("flooder"), 50)
     invented = [queue.submit(unnamed(str(number))) for number in range(50)]
     assert len(running(flood)) < 15
@@ -292,7 +292,7 @@ def test_waits_that_overlap_count_once():
 
 def test_max_wait_and_max_queue_hold_under_an_automatic_limit_too():
     queue, _ = after_timeout()
-    protection_of(queue.pool).set_adaptive(queue.now, (1, float("inf")))
+    protection_of(queue.pool).set_automatic(queue.now, (1, float("inf")))
     queue.scheduler.set_limits(max_queue=2, max_wait=10.0, max_wait_in_outage=60.0)
     further = submit(queue, HEAVY, 3)
     tick(queue, 10.0)
@@ -312,7 +312,7 @@ def test_whatever_happens_every_request_is_decided_and_every_slot_comes_back(see
     queue = with_reserve(random.choice([2, 4, 9]), is_fixed=bool(seed % 2))
     scheduler = queue.scheduler
     if seed % 3 == 0:
-        protection_of(queue.pool).set_adaptive(queue.now, (1, queue.pool.limit))
+        protection_of(queue.pool).set_automatic(queue.now, (1, queue.pool.limit))
     callers = [HEAVY, QUIET, caller("heavy", "second key"), *map(unnamed, "-hxy")]
     callers += [Caller(name, name, True, Limits(), tier="free", account_queue=False) for name in "ab"]
 

@@ -12,8 +12,8 @@ from msgspec.structs import replace
 from ezthrottle_provider import Customer, Provider
 from ezthrottle_provider.monitor.figures import Figures, UnknownKey
 from ezthrottle_provider.monitor.samples import CustomerState
-from ezthrottle_provider.sharing.cluster_status import story_of, with_all_owners
 from ezthrottle_provider.sharing.exchange.state import ProcessState
+from ezthrottle_provider.sharing.fleet_status import story_of, with_all_owners
 from ezthrottle_provider.sharing.known_owners import with_customers
 from ezthrottle_provider.sharing.process_status import (
     FindingStatus,

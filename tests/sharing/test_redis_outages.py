@@ -157,14 +157,14 @@ def test_no_request_fails_during_a_fault_and_sharing_resumes(
     assert impact.times <= 2.0, impact
 
 
-def test_adaptive_timeout_bounds_the_wait_of_a_request(server: OwnServer) -> None:
+def test_automatic_timeout_bounds_the_wait_of_a_request(server: OwnServer) -> None:
     with Workers(4, url=server.url, namespace=server.fresh_namespace()) as workers:
         assert measure_fault(workers, server.pause, server.resume, is_outage=True).waited <= 0.4 + 2 * EXTENSION_S
 
 
-def test_control_requests_are_rejected_without_degraded_mode(server: OwnServer) -> None:
+def test_control_requests_are_rejected_without_fallback_mode(server: OwnServer) -> None:
     namespace = server.fresh_namespace()
-    with Workers(1, url=server.url, namespace=namespace, mutant="no degraded mode", max_wait=0.3) as mutants:
+    with Workers(1, url=server.url, namespace=namespace, mutant="no local fallback", max_wait=0.3) as mutants:
         mutants.clients(f"capped-{mutants.customer()}", 1)
         mutants.run(0.2)
         server.kill()

@@ -24,7 +24,7 @@ def test_each_customer_has_its_limit_across_two_processes_and_is_named(server: O
 
     def is_each_named() -> bool:
         overview = overview_of(server, namespace)
-        is_paced = ["id:free-3"] == [row.customer for row in overview.paces]
+        is_paced = ["id:free-3"] == [row.customer for row in overview.rates]
         return is_paced and {"id:free-1", "id:free-2", "id:free-3"} == {row.customer for row in overview.customers}
 
     with Workers(2, url=with_long_timeouts(server.url), namespace=namespace, **OPTIONS) as workers:

@@ -162,7 +162,7 @@ def test_sleeper_finds_unannounced_changes_and_rejoins_after_a_flush(start, own_
 
 @pytest.mark.slow
 def test_status_leaves_out_a_sleeper_that_does_not_wake_up(sleeper, start, monkeypatch):
-    monkeypatch.setattr("ezthrottle_provider.sharing.cluster_status._DETAILS_TIMEOUT_S", 0.3)
+    monkeypatch.setattr("ezthrottle_provider.sharing.fleet_status._DETAILS_TIMEOUT_S", 0.3)
     with monkeypatch.context() as patch:
         patch.setattr(Sleep, "wake", lambda self: None)
         assert () == start("script").runtime.redis.member.read_overview().processes

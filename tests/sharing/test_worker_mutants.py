@@ -11,10 +11,10 @@ from testsupport.sharing.apps import apply_mutant
 pytestmark = pytest.mark.unit
 
 
-def test_mutant_without_degraded_mode_refuses_a_claim_without_an_answer(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mutant_without_fallback_mode_refuses_a_claim_without_an_answer(monkeypatch: pytest.MonkeyPatch) -> None:
     # This restores the real method after the test.
     monkeypatch.setattr(EqualParts, "apply", EqualParts.apply)
-    apply_mutant("no degraded mode")
+    apply_mutant("no local fallback")
 
     answer = EqualParts().apply(0.0, Claim("take", [Limit("acme", 1)]), None, {})
 

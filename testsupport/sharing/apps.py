@@ -160,7 +160,7 @@ def apply_mutant(mutant):
         replace(Lease, "allowed", lambda self, now: self.held)
         # A turn that has ended during a pause would give the slot back too.
         replace(SharedLimits, "is_in_turn", lambda self, now, ends_at: not ends_at <= now < ends_at + 1.0)
-    elif mutant == "no degraded mode":
+    elif mutant == "no local fallback":
         from ezthrottle_provider.ledger.equal_parts import EqualParts
         from ezthrottle_provider.ledger.limits import Answer, Room
 

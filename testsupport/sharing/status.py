@@ -17,7 +17,7 @@ from ezthrottle_provider.loops.steps import run_blocking
 from ezthrottle_provider.redis_client.client import RedisClient
 from ezthrottle_provider.redis_client.key_names import KeyNames
 from ezthrottle_provider.scheduling import State
-from ezthrottle_provider.sharing.cluster_status import Overview, read_overview
+from ezthrottle_provider.sharing.fleet_status import Overview, read_overview
 from testsupport.redis_servers import RedisServer
 
 SECRET = "0123456789abcdef-secret"

@@ -46,7 +46,7 @@ _ATTEMPTS = 3
 
 
 def with_long_timeouts(url: str) -> str:
-    """Add the longest allowed timeouts to a Redis URL, so that a busy machine causes no degraded mode."""
+    """Add the longest allowed timeouts to a Redis URL, so that a busy machine causes no local fallback."""
     return f"{url}?socket_timeout=1&socket_connect_timeout=1"
 
 

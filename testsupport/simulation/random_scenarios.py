@@ -1,4 +1,4 @@
-"""Random services and traffic, on which the adaptive limit is evaluated.
+"""Random services and traffic, on which the automatic limit is evaluated.
 
 A scenario follows from its kind and its seed. Each runs with the default config, and is compared with the same app
 without the queue, or with the ideal ``max_concurrent``. Tune on seeds below ``FIRST_UNSEEN`` only:

@@ -458,8 +458,8 @@ class Simulation(simulation.Simulation):
     def _set_wall_clocks(self) -> None:
         for provider in self.providers:
             for pool in provider.runtime.gate.scheduler.pools.values():
-                if protection_of(pool).adaptive is not None:
-                    protection_of(pool).adaptive.epoch_s = self._phase_s
+                if protection_of(pool).automatic is not None:
+                    protection_of(pool).automatic.epoch_s = self._phase_s
 
     def _add(self, source: Traffic, random: Random) -> None:
         if isinstance(source, ClosedLoop):

@@ -19,7 +19,7 @@ from ezthrottle_provider.sharing.recent_customers import is_recent
 from .config import SharedRedis
 from .customers import open_roster
 from .local_app import find_local_app
-from .redis import ClusterReader, RedisReadError
+from .redis import FleetReader, RedisReadError
 
 # A process syncs once a second.
 _ANSWER_TIMEOUT_S: Final = 2.0
@@ -80,7 +80,7 @@ def _ask_processes(config: InboundConfig, shared: SharedRedis | None, account: s
 
 
 def _look_up_in_redis(shared: SharedRedis, account: str) -> Lookup | None:
-    with ClusterReader(shared) as redis:
+    with FleetReader(shared) as redis:
         overview = redis.read_status()
         if not overview.processes:
             return None
@@ -96,7 +96,7 @@ def _look_up_in_redis(shared: SharedRedis, account: str) -> Lookup | None:
     return Lookup(account, is_known, namesakes)
 
 
-def _ask_through_redis(redis: ClusterReader, account: str) -> bool:
+def _ask_through_redis(redis: FleetReader, account: str) -> bool:
     """Return whether a process answers that it knows an account."""
     store = ControlStore(redis.names)
     redis.run(lambda client, names: store.sync(client))

@@ -23,7 +23,7 @@ from ezthrottle_provider.sharing.local_app import LocalApp
 
 from .config import SharedRedis
 from .local_app import find_usage_file
-from .redis import ClusterReader
+from .redis import FleetReader
 
 
 def find_roster_file(config: InboundConfig) -> Path | None:
@@ -47,7 +47,7 @@ def open_quotas(config: InboundConfig, shared: SharedRedis | None, file: Path | 
     with ExitStack() as stack:
         quotas = Quotas(config if file is None else replace(config, usage_db=str(file)))
         if shared is not None:
-            redis = stack.enter_context(ClusterReader(shared))
+            redis = stack.enter_context(FleetReader(shared))
             client = stack.enter_context(closing(redis.connect()))
             scope = LocalApp(config, redis=shared.client).scope
             quotas.storage.use_redis(redis.connect, client, redis.names, scope=scope)

@@ -10,7 +10,7 @@ from ezthrottle_provider.sharing.control_store import ControlStore
 from ezthrottle_provider.sharing.local_app import Found
 
 from .config import SharedRedis
-from .redis import ClusterReader, RedisReadError
+from .redis import FleetReader, RedisReadError
 
 
 def notes_about(enforcements: Collection[str], *, is_off: bool) -> list[str]:
@@ -32,7 +32,7 @@ def read_notes(app: Found, shared: SharedRedis | None) -> list[str]:
         return local_notes(app)
 
     try:
-        with ClusterReader(shared) as redis:
+        with FleetReader(shared) as redis:
             # The processes' statuses show a switch only a second later.
             store = ControlStore(redis.names)
             redis.run(lambda client, names: store.sync(client))

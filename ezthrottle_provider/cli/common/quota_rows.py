@@ -15,7 +15,7 @@ from ezthrottle_provider.ledger.steps import Step, storable
 from ezthrottle_provider.redis_client.client import RedisClient
 from ezthrottle_provider.redis_client.key_names import KeyNames
 from ezthrottle_provider.scheduling import Caller, Limits
-from ezthrottle_provider.sharing.cluster_status import Overview, QuotaRow
+from ezthrottle_provider.sharing.fleet_status import Overview, QuotaRow
 
 _MAX_ROWS: Final = 200
 

@@ -19,7 +19,7 @@ from .loop_batches import LoopBatches
 if TYPE_CHECKING:
     from ezthrottle_provider.loops import Future, Loop, Timer
 
-    from .shadow_mode import ShadowQueue
+    from .dry_run import DryRunQueue
 
 TICK_S: Final = 0.25  # how often waiting requests and slow transfers are checked
 # With a lower ``max_wait``, the wait for a batch would cause rejections.
@@ -32,7 +32,7 @@ class TickedGate(Protocol):
     clock: Callable[[], float]
     lock: RLock
     scheduler: Scheduler
-    shadow: ShadowQueue | None
+    dry_run: DryRunQueue | None
 
     def poll(self) -> float | None: ...
 
@@ -145,7 +145,7 @@ class EventLoops:
     def update_batches(self, batches: LoopBatches, lag_s: float) -> None:
         """Begin or end the batches of a loop. Several loops have none, since they share the pools."""
         gate = self._gate
-        may_delay = gate.shadow is None and gate.scheduler.max_wait >= _MIN_WAIT_FOR_TURNS_S
+        may_delay = gate.dry_run is None and gate.scheduler.max_wait >= _MIN_WAIT_FOR_TURNS_S
         has_greenlets = self._greenlets is not None and batches is self._greenlets.batches
         if not may_delay or len(self.tickers) + has_greenlets > 1:
             batches.stop()

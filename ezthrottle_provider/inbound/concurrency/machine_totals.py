@@ -56,7 +56,7 @@ class MachineTotals:
         self._lines = LineSync(gate.scheduler, self._shares, self._mailbox.address)
         gate.share(self._keeper.hurry)
         # The leases may be those of a parent process.
-        gate.call_locked(self._shares.leave_degraded)
+        gate.call_locked(self._shares.leave_fallback)
 
     def close(self) -> None:
         """Return the spare slots. Requests may still follow."""
@@ -97,7 +97,7 @@ class MachineTotals:
         try:
             reply = self._exchange_patiently(request)
         except StoreError as error:
-            if not self._shares.degraded_processes:
+            if not self._shares.fallback_processes:
                 _log.warning(_FAILED, self._store.name, error)
             gate.call_locked(self._fall_back_locked)
         else:
@@ -105,14 +105,14 @@ class MachineTotals:
         gate.poll_in_loop()
 
     def _fall_back_locked(self) -> None:
-        self._shares.enter_degraded(self._gate.clock(), 1)
+        self._shares.enter_fallback(self._gate.clock(), 1)
         self._shares.open_up()
         self._shares.take_equal_parts()
         self._gate.scheduler.parking.unpark_all()
 
     def _apply_locked(self, built_at: float, request: LineRequest, reply: LineReply) -> None:
-        if self._shares.degraded_processes:
-            self._shares.leave_degraded()
+        if self._shares.fallback_processes:
+            self._shares.leave_fallback()
             self._gate.scheduler.parking.unpark_all()
         else:
             self._lines.apply_reply(self._gate.clock(), built_at, request, reply)

@@ -15,7 +15,7 @@ from ezthrottle_provider.scheduling import Scheduler, Ticket
 from .event_loops import TICK_S, EventLoops, disconnected_among
 
 if TYPE_CHECKING:
-    from .shadow_mode import ShadowQueue
+    from .dry_run import DryRunQueue
 
 _BUSY_TICK_S: Final = 0.01  # the tick interval while many idle flows are left to evict
 # Ticks also notice when an operator runs ``ezthrottle off`` or ``on``, so they may not be rarer.
@@ -28,7 +28,7 @@ class _Gate(Protocol):
     holds_lock: Callable[[], bool]
     request_sync: Callable[[], None] | None
     loops: EventLoops
-    shadow: ShadowQueue | None
+    dry_run: DryRunQueue | None
 
     def poll(self) -> float | None: ...
 
@@ -83,7 +83,7 @@ class Ticks:
             due = min(now + needed_in_s, inf if due is None else due)
         if due is not None:
             return min(TICK_S, max(0.0, due - now))
-        if self._gate.shadow is not None and self._gate.shadow.is_busy:
+        if self._gate.dry_run is not None and self._gate.dry_run.is_busy:
             return TICK_S
         if any(pool.in_flight > 1 or pool.streams for pool in pools):
             return TICK_S

@@ -1,6 +1,6 @@
 """What the queue knows of running requests that wait at one of the app's pools.
 
-1. Such a wait is no sign of a hidden bottleneck, since customers take turns there. The adaptive limit leaves it out.
+1. Such a wait is no sign of a hidden bottleneck, since customers take turns there. The automatic limit leaves it out.
 2. A route is *stalled* for a customer if its requests wait there and then fail, and none has succeeded for
    ``STALLED_S``. A further one would only wait there too, where it may hold a thread, and where a disconnect does not
    end its wait. So it stays in its queue. While none waits at the pool, one may start in each tick. The first success

@@ -1,6 +1,6 @@
 """The *promise*: with no limit set, a customer that does not flood is not rejected, and its burst waits 0.1 s at most.
 
-``floods/`` keeps that by itself. The other rules that infer, the adaptive limit and ``hidden_places``, ask here.
+``floods/`` keeps that by itself. The other rules that infer, the automatic limit and ``hidden_places``, ask here.
 
 The promise ends in an *overload*: when all customers together send too much, or have taken all threads of the server.
 """
@@ -12,7 +12,7 @@ from math import inf
 from ezthrottle_provider.scheduling.callers import Caller
 from ezthrottle_provider.scheduling.pools import Pool
 
-from .adaptive.adaptive_limit import AdaptiveLimit
+from .automatic.automatic_limit import AutomaticLimit
 from .floods.flood_control import FloodControl
 from .floods.flooders import WAVE_REQUESTS
 
@@ -37,16 +37,16 @@ class Promise:
         """Return whether a flooder may be delayed, but not yet rejected. On a thread, its request cannot wait long."""
         return not self.is_overloaded and self._floods.may_hold and self._floods.is_doubtful(caller)
 
-    def awaits_proof(self, caller: Caller, adaptive: AdaptiveLimit | None) -> bool:
+    def awaits_proof(self, caller: Caller, automatic: AutomaticLimit | None) -> bool:
         """Return whether a flood has shown signs of harm, but may not be rejected yet. Its wave must not run either."""
         if not self._floods.floods(caller):
             return False
         # Under a limit, the others may be quick only because the flood waits.
-        if adaptive is not None and adaptive.is_limited:
-            return not adaptive.is_confirmed or self.forbids_rejection(caller)
+        if automatic is not None and automatic.is_limited:
+            return not automatic.is_confirmed or self.forbids_rejection(caller)
         return self._floods.bystanders.are_slow and self.forbids_rejection(caller)
 
-    def review(self, adaptive: AdaptiveLimit | None, *, has_bulkhead: bool) -> None:
+    def review(self, automatic: AutomaticLimit | None, *, has_bulkhead: bool) -> None:
         """Look for an overload. Call this after each tick of the count."""
         pool = self._pool
         floods = self._floods
@@ -57,6 +57,6 @@ class Promise:
         lacks_threads = pool.in_flight + pool.waiting + 1 >= self.threads
         # A limit ends the slowdown, but not the overload.
         is_left_to_window = floods.has_large_flood and floods.may_hold
-        is_limited = adaptive is not None and adaptive.is_limited
+        is_limited = automatic is not None and automatic.is_limited
         goes_on = self.is_overloaded and (is_limited or has_bulkhead) and not is_left_to_window
         self.is_overloaded = goes_on or lacks_threads or floods.bystanders.is_overloaded

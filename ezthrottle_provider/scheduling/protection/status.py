@@ -7,14 +7,14 @@ from typing import Final, NamedTuple
 
 from msgspec import Struct
 
-from .adaptive.window import Slowdown
+from .automatic.window import Slowdown
 
 UNVERIFIED: Final = "unverified callers"
 """The name of all unverified callers, where they count as one customer."""
 
 
 class FoundLimit(NamedTuple):
-    """The capacity that the adaptive limit or the flooders' window has found."""
+    """The capacity that the automatic limit or the flooders' window has found."""
 
     since: float
     capacity: float  # this worker's part, in running requests
@@ -24,8 +24,8 @@ class FoundLimit(NamedTuple):
 class ProtectionStatus(Struct, frozen=True, kw_only=True):
     """The rules of one pool at one moment. ``rules.status_of`` returns it."""
 
-    is_automatic: bool  # the pool has an adaptive limit
-    is_capacity_known: bool  # it has a fixed limit, or an adaptive one that has found an overload
+    is_automatic: bool  # the pool has an automatic limit
+    is_capacity_known: bool  # it has a fixed limit, or an automatic one that has found an overload
     found_limit: FoundLimit | None  # None under a fixed limit, and until a flood or an overload has lasted
     epoch_s: float  # added to ``found_limit.since``, this gives the wall clock time
     waiting_at_app_pools: Mapping[Hashable, float]  # the tickets of running requests, and since when each waits

@@ -69,7 +69,7 @@ class WaitRules(StartRules):
         # An unproven bulkhead would show nothing if requests started in spite of it.
         if ticket.flow.customer.parked == Parked.BULKHEAD and self._has_unproven_bulkhead(ticket):
             return True
-        if self.promise is not None and self.promise.awaits_proof(ticket.caller, self.adaptive):
+        if self.promise is not None and self.promise.awaits_proof(ticket.caller, self.automatic):
             return not ticket.flow.customer.parked or self._is_innocent(now, ticket)
         return self._is_behind_unproven_window(now, ticket) or self._is_innocent(now, ticket)
 
@@ -126,4 +126,4 @@ class WaitRules(StartRules):
         return self.promise is not None and self.promise.forbids_rejection(ticket.caller)
 
     def _may_limit_reject(self, ticket: Ticket) -> bool:
-        return self.limit is not None and self.limit.adaptive.is_confirmed and not self.is_doubtful(ticket)
+        return self.limit is not None and self.limit.automatic.is_confirmed and not self.is_doubtful(ticket)

@@ -1,4 +1,4 @@
-"""The stages of *degraded mode*, in which a process cannot reach Redis. No I/O.
+"""The stages of *local fallback*, in which a process cannot reach Redis. No I/O.
 
 The process keeps its fair queue, and reports its charges later. Its totals go through three stages
 (``scheduling/line.py``):
@@ -10,7 +10,7 @@ The process keeps its fair queue, and reports its charges later. Its totals go t
 3. After half of ``max_wait``, those customers get an equal part.
 
 *Rejoining.* Redis may have forgotten the slots of the other processes, and would grant them again. So a process stays
-degraded until the others have had time to reconnect, and to report their running requests.
+in fallback until the others have had time to reconnect, and to report their running requests.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _REJOIN_DELAY_S: Final = 0.75
 
 
 class Outage:
-    """One period of degraded mode."""
+    """One period of local fallback."""
 
     def __init__(self, began_at: float, *, max_wait: float) -> None:
         self.began_at = began_at

@@ -19,7 +19,7 @@ __all__ = ["Slots"]
 
 class _Configured(NamedTuple):
     limit: int
-    minimum: int  # of an adaptive limit
+    minimum: int  # of an automatic limit
     has_reserve: bool
 
 
@@ -62,7 +62,7 @@ class Slots:
 
 def _configured_of(pool: Pool) -> _Configured:
     protection = protection_of(pool)
-    minimum = 1 if protection.adaptive is None else protection.adaptive.minimum
+    minimum = 1 if protection.automatic is None else protection.automatic.minimum
     return _Configured(pool.limit, minimum, protection.reserve.size > 0)
 
 
@@ -71,7 +71,7 @@ def _set_limit_locked(now: float, pool: Pool, limit: int, configured: _Configure
     # The last few threads of a server need their reserve most, although so small a pool would have none.
     if configured.has_reserve:
         protection.reserve.size = limit
-    if protection.adaptive is None:
+    if protection.automatic is None:
         pool.resize(limit)
     else:
-        protection.set_adaptive(now, (min(configured.minimum, limit), limit))
+        protection.set_automatic(now, (min(configured.minimum, limit), limit))

@@ -435,7 +435,7 @@ def test_error_in_acquire_after_the_grant_releases_the_slot():
 
     harness.gate.request_sync = fail
     harness.gate.scheduler.share_limits({"default": 1})
-    harness.gate.scheduler.shared.enter_degraded(0.0, 1)
+    harness.gate.scheduler.shared.enter_fallback(0.0, 1)
     harness.gate.scheduler.shared.sync_urgent = True
     with pytest.raises(RuntimeError):
         harness.acquire()

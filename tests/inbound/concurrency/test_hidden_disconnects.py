@@ -63,7 +63,7 @@ class HiddenDisconnectSimulation(Simulation):
         return Gate.future_for(gate, ticket, hidden)
 
     def set_limit(self, at_s, limit):
-        """Change the limit of each process, as a probe of the adaptive limit does."""
+        """Change the limit of each process, as a probe of the automatic limit does."""
         for provider in self.providers:
             self._loop.at(at_s, provider.runtime.gate.scheduler.resize, {"default": limit})
             self._loop.at(at_s, provider.runtime.gate.poll)

@@ -90,7 +90,7 @@ def test_server_with_too_few_threads_is_reported(threads: int, cpu: float, expec
     found: list[Hinted] = []
     scheduler = Scheduler(protect=PoolProtection, slots=SLOTS)
     now = 0.0
-    protection_of(scheduler.pools["default"]).set_adaptive(now, (1, 1000))
+    protection_of(scheduler.pools["default"]).set_automatic(now, (1, 1000))
     hints = TuningHints(scheduler, found.append, cpu_s=lambda: cpu * now)
     hints.threads = threads
     for number in range(FEW):

@@ -135,7 +135,7 @@ async def test_cors_preflight_passes_and_a_plain_options_request_queues():
     await asyncio.gather(*tasks)
 
 
-async def test_shadow_mode_reports_a_rejection_and_lets_the_request_run():
+async def test_dry_run_reports_a_rejection_and_lets_the_request_run():
     latch = Latch()
     service = Service(latch, enforce=False, max_queue=1)
     exchanges = [Exchange() for _ in range(4)]

@@ -28,7 +28,7 @@ from ezthrottle_provider import Customer, nested_headers
 from ezthrottle_provider.inbound.scope import scope_of
 from ezthrottle_provider.inbound.servers.detection import HostServer, find_server
 from ezthrottle_provider.instrumentation import Finished
-from ezthrottle_provider.scheduling.protection.adaptive.adaptive_limit import LimitState
+from ezthrottle_provider.scheduling.protection.automatic.automatic_limit import LimitState
 from ezthrottle_provider.scheduling.protection.rules import protection_of
 from tests.inbound.middleware.wsgi_harness import AppHarness, Response, environ, hello
 
@@ -531,18 +531,18 @@ def test_uwsgi_and_mod_wsgi_thread_counts_are_detected(name, module, server, mon
 
 
 def limited(harness, window):
-    """Set the adaptive limit to ``window``, and return the scheduler."""
+    """Set the automatic limit to ``window``, and return the scheduler."""
     scheduler = harness.provider.runtime.gate.scheduler
     rules = protection_of(scheduler.pools["default"])
     rules.proof.is_confirmed = True
-    adaptive = rules.adaptive
-    adaptive.state = LimitState.LIMITED
-    adaptive.window.size = float(window)
+    automatic = rules.automatic
+    automatic.state = LimitState.LIMITED
+    automatic.window.size = float(window)
     harness.provider.update(max_wait=5.0)  # a reload recomputes the queue's size
     return scheduler
 
 
-def test_all_threads_may_run_until_the_adaptive_limit_applies():
+def test_all_threads_may_run_until_the_automatic_limit_applies():
     harness = AppHarness(max_concurrent=None, threads=32)
     scheduler = harness.provider.runtime.gate.scheduler
     assert (32, 10_000, 0) == (scheduler.pools["default"].limit, scheduler.max_queue_total, scheduler.reserved_backlog)

@@ -304,7 +304,7 @@ def test_switching_the_queue_off_ends_early_waits(start):
     assert [200] * 6 == statuses([*queued, site.send()])
 
 
-def test_nothing_waits_in_shadow_mode(start):
+def test_nothing_waits_in_dry_run(start):
     site = start(enforce=False)
     site.repeat()
     site.occupy()

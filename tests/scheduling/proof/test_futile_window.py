@@ -4,8 +4,8 @@ from math import log
 
 import pytest
 
-from ezthrottle_provider.scheduling.protection.adaptive.latency_baseline import LogMean, RouteLatency
-from ezthrottle_provider.scheduling.protection.adaptive.window import ConcurrencyWindow, Slowdown
+from ezthrottle_provider.scheduling.protection.automatic.latency_baseline import LogMean, RouteLatency
+from ezthrottle_provider.scheduling.protection.automatic.window import ConcurrencyWindow, Slowdown
 
 
 def measured(latency_s, running):

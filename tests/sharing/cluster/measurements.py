@@ -33,7 +33,7 @@ class Granted:
     """What its messages and their replies have left a process of one limit."""
 
     slots: int = 0
-    own: int = 0  # of these, the ones that the store has granted; the others were taken in degraded mode
+    own: int = 0  # of these, the ones that the store has granted; the others were taken in local fallback
     ends_at: float = -inf  # on the clock of the process
     is_contended: bool = False  # requests waited, and other processes used the limit too
 
@@ -43,7 +43,7 @@ class Measurements:
 
     def __init__(self) -> None:
         self.starts = self.syncs = self.calls = 0
-        self.starts_degraded = 0
+        self.starts_fallback = 0
         self.starts_excused = 0  # above a limit, because the store had lost leases
         self.largest = 0.001  # the largest charge of a request
         self.widest = 0.0  # spread between two customers, as a part of its bound
@@ -234,6 +234,6 @@ class Measurements:
             "starts": self.starts,
             "syncs": self.syncs,
             "calls": self.calls,
-            "starts_degraded": self.starts_degraded,
+            "starts_fallback": self.starts_fallback,
             "starts_excused": self.starts_excused,
         }

@@ -367,7 +367,7 @@ def test_pool_total_holds_across_processes(client):
     assert 5 == announced_slots_of(cluster.schedulers[0].pools["default"])
 
 
-def test_degraded_process_keeps_its_share_and_rejoins_within_the_limit(client):
+def test_fallback_process_keeps_its_share_and_rejoins_within_the_limit(client):
     cluster = Cluster(client, 2)
     capped = TierTotals(max_concurrent=4)
     cluster.submit(0, limits=capped)

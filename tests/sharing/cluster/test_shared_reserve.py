@@ -306,10 +306,10 @@ def test_light_traffic_needs_hardly_more_syncs_than_without_a_reserve(client):
 def test_a_message_does_not_grow_with_the_number_of_customers(client):
     def entries(customers):
         worker = Fleet(client, 1, 1_000).workers[0]
-        worker.state.shares.enter_degraded(0.0, 2)
+        worker.state.shares.enter_fallback(0.0, 2)
         for number in range(customers):
             worker.scheduler.submit(0.0, Caller(f"id:{number}", f"key-{number}", True, LIMITS))
-        worker.state.shares.leave_degraded()
+        worker.state.shares.leave_fallback()
         [report] = worker.state.build_request(0.0).line.reports
         return len(report.entries)
 

@@ -63,7 +63,7 @@ def client(server):
 def starts_in(client: redis.Redis, seed: int) -> tuple[int, int]:
     """Run a seed that must hold; return how many requests started, and how many of them without Redis."""
     measurements = replay(client, seed, STEPS).measurements
-    return measurements.starts, measurements.starts_degraded
+    return measurements.starts, measurements.starts_fallback
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""Remembers the suspects that were cleared. The adaptive limit spares them, unless they go on *growing*.
+"""Remembers the suspects that were cleared. The automatic limit spares them, unless they go on *growing*.
 
 No single step of a flood that grows slowly shows harm, so it would be cleared again and again. A verdict therefore
 holds only for the level at which it was reached.
@@ -11,12 +11,12 @@ from collections.abc import Collection, Sequence
 from math import inf
 from typing import Final, NamedTuple
 
-from ezthrottle_provider.scheduling.protection.adaptive.surges import MEMORY_S
+from ezthrottle_provider.scheduling.protection.automatic.surges import MEMORY_S
 from ezthrottle_provider.scheduling.protection.long_requests.spans import Source, Span
 
 from .usual_levels import chance_peak
 
-# By then the adaptive limit has learnt the rate of a harmless surge.
+# By then the automatic limit has learnt the rate of a harmless surge.
 _REMEMBERED_S: Final = 2 * MEMORY_S
 _MAX_CLEARED: Final = 64
 

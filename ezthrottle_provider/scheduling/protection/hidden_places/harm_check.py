@@ -17,7 +17,7 @@ from itertools import islice
 from math import inf
 from typing import Final
 
-from ezthrottle_provider.scheduling.protection.adaptive.harm import Harm
+from ezthrottle_provider.scheduling.protection.automatic.harm import Harm
 from ezthrottle_provider.scheduling.protection.long_requests.spans import MIN_LONG_S, Source, Span
 
 from .samples import Baseline, Loss, slower

@@ -2,11 +2,11 @@
 
 Such places show only in how other customers' requests fare, the ``samples``.
 
-1. A customer that has grown (``usual_levels``) is a *suspect*. The adaptive limit sets no window until a
+1. A customer that has grown (``usual_levels``) is a *suspect*. The automatic limit sets no window until a
    ``harm_check`` has shown harm.
-2. If the suspect is ``cleared``, its new level is usual, and the adaptive limit spares it. If it goes on growing on a
+2. If the suspect is ``cleared``, its new level is usual, and the automatic limit spares it. If it goes on growing on a
    route that others use, that limit judges it by the baselines, which reach further back than a check.
-3. A flood of short requests that slows the others down is left to the adaptive limit.
+3. A flood of short requests that slows the others down is left to the automatic limit.
 4. That limit cannot measure long requests, streams or errors. If these hold the others up, the suspects get one
    cap (``cap_search``).
 """
@@ -19,7 +19,7 @@ from functools import partial
 from math import ceil, inf
 from typing import Final, NamedTuple
 
-from ezthrottle_provider.scheduling.protection.adaptive.harm import Harm
+from ezthrottle_provider.scheduling.protection.automatic.harm import Harm
 from ezthrottle_provider.scheduling.protection.long_requests.spans import PRESENCE_S, RECENT_S, Source, Span
 from ezthrottle_provider.scheduling.protection.proof.proof import Hold, Proof
 from ezthrottle_provider.scheduling.protection.proof.warm_up import WarmUp
@@ -52,7 +52,7 @@ class PoolTick(NamedTuple):
     running: Sequence[Span]
     ended: Sequence[Span]  # since the last tick
     stride: int  # each of the ``ended`` stands for this many
-    is_limited: bool  # the adaptive limit has a window
+    is_limited: bool  # the automatic limit has a window
     # That window, slow start or a lack of threads may keep a surge from running all that it wants to.
     is_held_back: bool
     # The other customers' quick requests show no outage. Until they do, no cap on long requests begins.
@@ -106,7 +106,7 @@ class HiddenPlaces:
 
     @property
     def spared(self) -> frozenset[Source]:
-        """Those whom the adaptive limit is to ignore."""
+        """Those whom the automatic limit is to ignore."""
         return self._cleared.spared.union(self.capped if self.has_long_requests else ())
 
     def update(self, tick: PoolTick, *, may_cap: bool) -> None:
@@ -240,7 +240,7 @@ class HiddenPlaces:
     # -- the cap -------------------------------------------------------------------------------------------------
 
     def _find_culprits(self, tick: PoolTick, check: HarmCheck) -> list[Source]:
-        """Return the suspects that do harm which the adaptive limit cannot contain."""
+        """Return the suspects that do harm which the automatic limit cannot contain."""
         if self._grown_at < tick.now or not check.are_others_held_up():
             return []
 

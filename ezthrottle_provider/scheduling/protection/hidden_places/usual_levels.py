@@ -13,7 +13,7 @@ from math import exp, sqrt
 from statistics import median
 from typing import Final
 
-from ezthrottle_provider.scheduling.protection.adaptive.surges import MEMORY_S
+from ezthrottle_provider.scheduling.protection.automatic.surges import MEMORY_S
 from ezthrottle_provider.scheduling.protection.long_requests.hogs import find_oversized, find_stuck
 from ezthrottle_provider.scheduling.protection.long_requests.spans import MIN_LONG_S, Source, Span
 

@@ -26,7 +26,7 @@ class Containment(Struct, eq=False):
 
     is_exempt: Callable[[Bulkhead, Caller, str], bool]  # on a route
     bulkheads: tuple[Bulkhead, ...] = ()
-    spared: frozenset[Source] = frozenset()  # those whom the adaptive limit spares, see ``hidden_places``
+    spared: frozenset[Source] = frozenset()  # those whom the automatic limit spares, see ``hidden_places``
     shed_at: float = -inf  # when a bulkhead last rejected a request for lack of threads
 
     def note_shed(self, now: float) -> None:

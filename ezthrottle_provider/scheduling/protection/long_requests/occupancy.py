@@ -1,7 +1,7 @@
 """Keeps long requests from taking all of a pool: samples its requests, applies both rules, and sets its bulkheads.
 
 The rules are ``thread_cap/`` for places that can be counted, and ``hidden_places/`` for those inside the app. The
-latter also tells the adaptive limit whether a surge does harm. A request that does not wait only leaves a record as it
+latter also tells the automatic limit whether a surge does harm. A request that does not wait only leaves a record as it
 ends. The rest happens in ticks, on samples of a bounded size.
 """
 
@@ -17,7 +17,7 @@ from typing import Final
 from ezthrottle_provider.scheduling.callers import Caller
 from ezthrottle_provider.scheduling.flows import Ticket
 from ezthrottle_provider.scheduling.pools import Pool
-from ezthrottle_provider.scheduling.protection.adaptive.harm import Harm
+from ezthrottle_provider.scheduling.protection.automatic.harm import Harm
 from ezthrottle_provider.scheduling.protection.floods.flooders import FREE_REQUESTS
 from ezthrottle_provider.scheduling.protection.hidden_places.hidden_places import HiddenPlaces, PoolTick
 from ezthrottle_provider.scheduling.protection.rules import protection_of
@@ -162,7 +162,7 @@ class Occupancy:
 
     def _judge(self, now: float, elapsed_s: float, running: Sequence[Span], *, threads: float, may_cap: bool) -> None:
         hidden = self._hidden
-        adaptive = self._rules.adaptive
+        automatic = self._rules.automatic
         had_long_requests = hidden.has_long_requests
         is_full = self._pool.in_flight + 1 >= min(threads, self._pool.limit)
         self._rules.proof.lacks_threads = self._pool.in_flight + self._pool.waiting + 1 >= threads
@@ -170,22 +170,22 @@ class Occupancy:
         if self._rules.test_holds(now, others, hidden.hold):
             hidden.accept_slowdown()
 
-        is_limited = adaptive is not None and adaptive.is_limited
+        is_limited = automatic is not None and automatic.is_limited
         floods = self._rules.floods
         is_held_back = (
-            is_full or (adaptive is not None and adaptive.holds_back) or (floods is not None and floods.holds_back)
+            is_full or (automatic is not None and automatic.holds_back) or (floods is not None and floods.holds_back)
         )
         elapsed_s = min(elapsed_s, _MAX_INTERVAL_S)
         rules_out_outage = floods is not None and floods.rules_out_outage
         tick = PoolTick(now, elapsed_s, running, ended, stride, is_limited, is_held_back, rules_out_outage)
         hidden.update(tick, may_cap=may_cap)
-        if adaptive is None:
+        if automatic is None:
             return
 
-        adaptive.harm = hidden.harm
-        # The adaptive limit may have taken the first long requests for a flood, and would now hold back only victims.
+        automatic.harm = hidden.harm
+        # The automatic limit may have taken the first long requests for a flood, and would now hold back only victims.
         if hidden.has_long_requests and not had_long_requests:
-            adaptive.remove_window()
+            automatic.remove_window()
 
     def _sample_running(self, now: float) -> dict[Ticket, Span]:
         pool = self._pool

@@ -18,7 +18,7 @@ when the predecessor finishes, without another message. If the predecessor takes
 Invariants
     Two requests of a scheduler are at least its interval apart, minus CATCH_UP_US, which makes up for a late request.
     A burst starts before these times, and the requests after it wait for them.
-    If a scheduler slows down, workers requeue the jobs that were assigned but have not started (``operations.set_pace``).
+    If a scheduler slows down, workers requeue the jobs that were assigned but have not started (``operations.set_rate``).
     No scheduler has more leased jobs than its ``concurrency_limit``, and no destination more than its own limit. Pipelined jobs
     do not count; there is at most one for each request.
     A worker that is unsubscribed or silent gets no jobs until its next batch. If that batch does not come in time, its jobs are

@@ -60,7 +60,7 @@ def describe_flood(pool: Pool) -> FloodReport | None:
     if limit is None or found is None or not pool.waiting:
         return None
 
-    adaptive = limit.adaptive
+    automatic = limit.automatic
     flooders: Counter[str] = Counter()
     for ticket in islice(pool.running, _MAX_INSPECTED):
         waiting = ticket.flow.customer.contender.waiting
@@ -69,37 +69,37 @@ def describe_flood(pool: Pool) -> FloodReport | None:
             flooders[_digest_of_customer(ticket.caller)] = waiting
 
     # The flooders' window does not know which routes share the bottleneck.
-    routes = adaptive.routes.items()
-    shared = (name for name, route in routes if (route.is_limited if adaptive.is_limited else route.is_short))
-    limited = [name for name in shared if adaptive.routes[name].baseline.weight]
-    limited.sort(key=lambda name: adaptive.routes[name].running, reverse=True)
+    routes = automatic.routes.items()
+    shared = (name for name, route in routes if (route.is_limited if automatic.is_limited else route.is_short))
+    limited = [name for name in shared if automatic.routes[name].baseline.weight]
+    limited.sort(key=lambda name: automatic.routes[name].running, reverse=True)
     if not flooders or not limited:
         return None
     return FloodReport(
         flooders=[name for name, _ in flooders.most_common(MAX_FLOODERS)],
-        routes={_digest(name): _baseline_of(adaptive.routes[name]) for name in limited[:MAX_ROUTES]},
-        window=adaptive.window.size if adaptive.is_limited else GAIN * found.capacity,
-        usual_running=adaptive.usual.running * adaptive.usual.limited_part,
+        routes={_digest(name): _baseline_of(automatic.routes[name]) for name in limited[:MAX_ROUTES]},
+        window=automatic.window.size if automatic.is_limited else GAIN * found.capacity,
+        usual_running=automatic.usual.running * automatic.usual.limited_part,
         evidence=found.evidence,
     )
 
 
 def should_join(pool: Pool, report: FloodReport) -> bool:
     """Return whether a reported flood is in this pool too, and not yet contained."""
-    adaptive = protection_of(pool).adaptive
+    automatic = protection_of(pool).automatic
     floods = protection_of(pool).floods
-    if adaptive is None or adaptive.surges.single_tenant or (floods is not None and floods.window.harm is not None):
+    if automatic is None or automatic.surges.single_tenant or (floods is not None and floods.window.harm is not None):
         return False
     flood = _running_flood(pool, report)
     if not any(_digest(ticket.request_class.route) in report.routes for ticket in flood):
         return False
-    if adaptive.lacks_calm_past:
+    if automatic.lacks_calm_past:
         return True
 
     flooders = {ticket.flow.customer.contender for ticket in flood}
     fills_window = sum(flow.in_flight + flow.waiting for flow in flooders) >= report.window
-    is_too_wide = adaptive.window.size > _TOO_WIDE * report.window
-    return fills_window and is_too_wide and _are_others_slow(adaptive.routes, report)
+    is_too_wide = automatic.window.size > _TOO_WIDE * report.window
+    return fills_window and is_too_wide and _are_others_slow(automatic.routes, report)
 
 
 def _are_others_slow(routes: dict[str, RouteLatency], report: FloodReport) -> bool:
@@ -118,7 +118,7 @@ def apply_report(now: float, pool: Pool, report: FloodReport) -> None:
     limit = protection_of(pool).limit
     if limit is None:
         return
-    adaptive = limit.adaptive
+    automatic = limit.automatic
     tickets = _running_flood(pool, report)
     flood = [limit.runs[ticket] for ticket in tickets if ticket in limit.runs]
     if (floods := protection_of(pool).floods) is not None:
@@ -127,13 +127,13 @@ def apply_report(now: float, pool: Pool, report: FloodReport) -> None:
                 floods.note_reported(now, ticket.caller)
 
     routes = set()
-    for name, route in adaptive.routes.items():
+    for name, route in automatic.routes.items():
         reported = report.routes.get(_digest(name))
         if reported is not None:
             routes.add(route)
             _lower_baseline(route, reported)
     if routes:
-        adaptive.impose(
+        automatic.impose(
             now, flood, routes, size=report.window, usual_running=report.usual_running, evidence=report.evidence
         )
         pool.update_fast_path()

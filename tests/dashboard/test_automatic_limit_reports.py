@@ -1,4 +1,4 @@
-"""The log and the dashboard report an adaptive limit with its evidence, its queued customers and its end."""
+"""The log and the dashboard report an automatic limit with its evidence, its queued customers and its end."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from dataclasses import replace
 import pytest
 
 from ezthrottle_provider.dashboard.auth import PageRequest
-from ezthrottle_provider.dashboard.local_source import AdaptiveLimitRow
+from ezthrottle_provider.dashboard.local_source import AutomaticLimitRow
 from ezthrottle_provider.dashboard.runtime_source import source_of
 from ezthrottle_provider.instrumentation import CapacityFound, Event, LimitEnded
-from ezthrottle_provider.sharing.cluster_status import ProcessRow
+from ezthrottle_provider.sharing.fleet_status import ProcessRow
 from testsupport.dashboard.serving import LOGGED_IN
 from testsupport.dashboard.simulation import MonitorSimulation, Service
 
@@ -42,7 +42,7 @@ def flooded(capacity: float, *, seconds: float, connections: int = 60) -> tuple[
 
 
 @pytest.mark.slow
-def test_an_adaptive_limit_is_logged_within_seconds_with_customers_and_evidence(
+def test_an_automatic_limit_is_logged_within_seconds_with_customers_and_evidence(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     caplog.set_level("INFO", "ezthrottle_provider")
@@ -59,7 +59,7 @@ def test_an_adaptive_limit_is_logged_within_seconds_with_customers_and_evidence(
 
 
 @pytest.mark.extended
-def test_an_adaptive_limit_is_reported_once_a_minute_and_when_it_ends() -> None:
+def test_an_automatic_limit_is_reported_once_a_minute_and_when_it_ends() -> None:
     simulation, events = flooded(8.0, seconds=80.0)
     simulation.leave("scraper-7")
     simulation.run(15.0)
@@ -79,7 +79,7 @@ def overview_text(simulation: MonitorSimulation) -> str:
 
 
 @pytest.mark.slow
-def test_the_dashboard_shows_the_adaptive_limit_and_its_evidence() -> None:
+def test_the_dashboard_shows_the_automatic_limit_and_its_evidence() -> None:
     text = overview_text(flooded(8.0, seconds=20.0)[0])
     limit = r"Concurrency is limited to about (8|9|10)\. "
     reason = r"The limit was set because a request took \d+ ms with \d+ running at once, but only 50 ms with 1 "
@@ -91,8 +91,8 @@ def test_the_dashboard_shows_the_adaptive_limit_and_its_evidence() -> None:
 def test_the_limit_of_several_processes_has_a_sentence_for_each_fact(limiting: int, total: str) -> None:
     simulation = MonitorSimulation(slots=None)
     processes = [ProcessRow(f"host:{number}", "sharing", 0.0, 0.0, 4, 4, 0, 0, 0) for number in range(3)]
-    limit = AdaptiveLimitRow("default", 8, "a request took long", limiting)
-    view = replace(source_of(simulation.provider.runtime).view(), processes=processes, adaptive_limits=[limit])
+    limit = AutomaticLimitRow("default", 8, "a request took long", limiting)
+    view = replace(source_of(simulation.provider.runtime).view(), processes=processes, automatic_limits=[limit])
 
     html = simulation.provider.page()._render_overview(view, "/", "", "")
     assert f"limited to about 8. That is the total for {total}. One process found that a request took long." in html

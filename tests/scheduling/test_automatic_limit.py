@@ -8,10 +8,10 @@ from statistics import fmean
 import pytest
 
 from ezthrottle_provider.inbound.rate_limit_headers import fair_rate
-from ezthrottle_provider.scheduling.protection.adaptive.adaptive_limit import AdaptiveLimit
-from ezthrottle_provider.scheduling.protection.adaptive.latency_baseline import RouteLatency
-from ezthrottle_provider.scheduling.protection.adaptive.slow_start import SlowStart, UsualConcurrency
-from ezthrottle_provider.scheduling.protection.adaptive.surges import SurgeDetector
+from ezthrottle_provider.scheduling.protection.automatic.automatic_limit import AutomaticLimit
+from ezthrottle_provider.scheduling.protection.automatic.latency_baseline import RouteLatency
+from ezthrottle_provider.scheduling.protection.automatic.slow_start import SlowStart, UsualConcurrency
+from ezthrottle_provider.scheduling.protection.automatic.surges import SurgeDetector
 from ezthrottle_provider.scheduling.protection.proof.proof import Proof
 from ezthrottle_provider.scheduling.protection.proof.warm_up import WarmUp
 from ezthrottle_provider.scheduling.protection.rules import protection_of
@@ -174,7 +174,7 @@ def test_abandoned_requests_do_not_distort_the_capacity_estimate():
         Arrivals(customers=users, per_s=80.0, work_s=WORK),
         Arrivals(customers=users, per_s=400.0, work_s=WORK, timeout_s=constant(0.3), since_s=30.0),
     )
-    assert 6 < fmean(watch(simulation, 40, 50, lambda pool: protection_of(pool).adaptive.capacity)) < 16
+    assert 6 < fmean(watch(simulation, 40, 50, lambda pool: protection_of(pool).automatic.capacity)) < 16
 
 
 def test_slow_start_rejects_nobody():
@@ -206,14 +206,14 @@ def test_longer_calls_of_one_customer_on_the_route_of_the_others_are_no_slowdown
 def test_probe_steps_are_aligned_across_machines_with_different_uptimes():
     steps = set()
     for uptime_s in (17.0, 90_001.5):
-        limit = AdaptiveLimit(uptime_s, Proof(), WarmUp(), 1_700_000_003.0 - uptime_s)
+        limit = AutomaticLimit(uptime_s, Proof(), WarmUp(), 1_700_000_003.0 - uptime_s)
         limit.tick(uptime_s + 0.6, has_backlog=False)
         steps.add(limit.probes.number)
     assert 1 == len(steps)
 
 
 def test_route_table_is_bounded_and_evicts_idle_routes():
-    limit = AdaptiveLimit(0.0, Proof(), WarmUp())
+    limit = AutomaticLimit(0.0, Proof(), WarmUp())
     for number in range(10_000):
         limit.observe(0.0, "anna", f"GET /{number}", 0.01, 1, 0)
     assert len(limit.routes) <= 257

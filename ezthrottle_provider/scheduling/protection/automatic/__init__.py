@@ -1,6 +1,6 @@
-"""The adaptive concurrency limit: how many requests run where ``max_concurrent`` is not set.
+"""The automatic concurrency limit: how many requests run where ``max_concurrent`` is not set.
 
-``adaptive_limit`` states the rules, and joins the parts. ``surges`` tells excess requests from usual ones, and
+``automatic_limit`` states the rules, and joins the parts. ``surges`` tells excess requests from usual ones, and
 ``slow_start`` lets the excess in gradually. ``harm`` is the verdict on a surge.
 ``latency_baseline`` and ``route_loads`` find the slow routes. ``window``
 is the limit on them, and ``probes`` times its adjustments.

@@ -16,12 +16,12 @@ from ezthrottle_provider.monitor.history import SAMPLE_INTERVAL_S
 from ezthrottle_provider.monitor.samples import Finding
 from ezthrottle_provider.redis_client.client import RedisClient
 from ezthrottle_provider.redis_client.key_names import KeyNames
-from ezthrottle_provider.sharing.cluster_status import Overview
 from ezthrottle_provider.sharing.control_messages import SWITCH, WATCH
 from ezthrottle_provider.sharing.control_store import ControlStore
+from ezthrottle_provider.sharing.fleet_status import Overview
 
 from .local_source import (
-    AdaptiveLimitRow,
+    AutomaticLimitRow,
     CustomerDetails,
     Source,
     View,
@@ -34,7 +34,7 @@ from .local_source import (
 _FIRST_POLL_TIMEOUT_S: Final = 2.5
 
 
-class ClusterOperator:
+class FleetOperator:
     """Applies the actions of the standalone dashboard to all processes of a namespace (a Redis key prefix).
 
     ``with_client`` calls its argument with a Redis client. ``paused`` holds the paused customers as of the last sync.
@@ -99,7 +99,7 @@ class ClusterOperator:
         return False
 
 
-class ClusterSource:
+class FleetSource:
     """Builds views from ``read_overview``. ``local``, if given, adds details about this process's customers.
 
     While a dashboard is open, a thread polls every second; it stops ``idle_timeout_s`` after the last visit. Only the
@@ -151,7 +151,7 @@ class ClusterSource:
             routes=last.routes,
             app_pools=last.app_pools,
             processes=last.processes,
-            adaptive_limits=_adaptive_limits(last),
+            automatic_limits=_automatic_limits(last),
             # A status has its timeline in the field ``record``.
             timeline=merge_timelines(entry for status in last.statuses.values() for entry in status.record),
             overrides={name: text for status in last.statuses.values() for name, text in status.changed.items()},
@@ -202,13 +202,13 @@ class ClusterSource:
         return tuple(alarming or found or [Finding("unknown", "calm", verdict)])
 
 
-def _adaptive_limits(last: Overview) -> list[AdaptiveLimitRow]:
-    """Return the adaptive limit of each pool, summed over all processes."""
-    found: dict[str, AdaptiveLimitRow] = {}
+def _automatic_limits(last: Overview) -> list[AutomaticLimitRow]:
+    """Return the automatic limit of each pool, summed over all processes."""
+    found: dict[str, AutomaticLimitRow] = {}
     for status in last.statuses.values():
         for pool in status.pools:
-            # Only a pool with an adaptive limit has a reason: the measurement that led to it.
+            # Only a pool with an automatic limit has a reason: the measurement that led to it.
             if pool.reason:
-                before = found.get(pool.pool, AdaptiveLimitRow(pool.pool, 0, pool.reason, 0))
+                before = found.get(pool.pool, AutomaticLimitRow(pool.pool, 0, pool.reason, 0))
                 found[pool.pool] = replace(before, slots=before.slots + pool.slots, processes=before.processes + 1)
     return list(found.values())

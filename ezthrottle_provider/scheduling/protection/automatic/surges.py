@@ -142,7 +142,7 @@ class SurgeDetector:
         bucket.tokens = bucket.tokens - requests if bucket.tokens > requests else 0.0
 
     def learn_spared(self, now: float, customer: str, requests: int) -> None:
-        """Add requests to the usual rates that take no tokens, because the adaptive limit spares them."""
+        """Add requests to the usual rates that take no tokens, because the automatic limit spares them."""
         self.bucket(now, customer).sent += requests
         self._total.sent += requests
 

@@ -1,4 +1,4 @@
-"""The routes of a pool with an adaptive limit: which of them the window applies to, and how many requests run there."""
+"""The routes of a pool with an automatic limit: which ones the window applies to, and how many requests run there."""
 
 from __future__ import annotations
 

@@ -32,11 +32,11 @@ class Traffic:
         gate = self.provider.runtime.gate
         now = self.clock()
         caller = Caller(customer, customer, True, limits)
-        if gate.shadow is None:
+        if gate.dry_run is None:
             ticket = gate.acquire(now, caller, PLAIN)
         else:
             ticket = gate.force_acquire(now, caller, PLAIN)
-            gate.shadow.submit(now, ticket)
+            gate.dry_run.submit(now, ticket)
         self.running.append((ticket, service_s))
 
     def pass_time(self, seconds):
@@ -50,7 +50,7 @@ class Traffic:
                     gate.release(ticket)
                     self.running.remove((ticket, service_s))
                 elif ticket.state is State.REJECTED:
-                    if gate.shadow is None:
+                    if gate.dry_run is None:
                         self.seen.events.append(rejection(ticket))
                     self.running.remove((ticket, service_s))
             gate.ticks.tick()
@@ -98,17 +98,17 @@ def drive(limits=EQUAL, **options):
     ],
     ids=str,
 )
-def test_shadow_mode_reports_about_as_many_rejections_as_enforcement(options):
+def test_dry_run_reports_about_as_many_rejections_as_enforcement(options):
     enforced = drive(**options)
-    shadow = drive(**options, enforce=False)
+    dry_run = drive(**options, enforce=False)
     assert len(enforced.reasons()) > 10
-    assert len(shadow.reasons()) == pytest.approx(len(enforced.reasons()), rel=0.1, abs=3)
-    assert set(shadow.reasons()) == set(enforced.reasons())
-    waits = [sum(event.wait_s for event in one.seen.of(Granted)) for one in (enforced, shadow)]
+    assert len(dry_run.reasons()) == pytest.approx(len(enforced.reasons()), rel=0.1, abs=3)
+    assert set(dry_run.reasons()) == set(enforced.reasons())
+    waits = [sum(event.wait_s for event in one.seen.of(Granted)) for one in (enforced, dry_run)]
     assert waits[1] == pytest.approx(waits[0], rel=0.2)
 
 
-def test_shadow_mode_delays_nothing_and_marks_events_as_not_enforced():
+def test_dry_run_delays_nothing_and_marks_events_as_not_enforced():
     traffic = Traffic(max_concurrent=1, enforce=False)
     for _ in range(3):
         traffic.submit("acme", 1.0, EQUAL)
@@ -131,7 +131,7 @@ def test_a_customers_own_limits_are_simulated():
 @pytest.mark.parametrize(
     ("options", "would_wait"), [({}, 0), ({"max_concurrent": "2-40"}, 60), ({"max_concurrent": 32}, 68)]
 )
-def test_shadow_mode_simulates_only_a_configured_maximum(options, would_wait):
+def test_dry_run_simulates_only_a_configured_maximum(options, would_wait):
     traffic = Traffic(enforce=False, **options)
     for place in range(100):
         traffic.submit(f"c{place % 5}", 1.0, EQUAL)
@@ -139,16 +139,16 @@ def test_shadow_mode_simulates_only_a_configured_maximum(options, would_wait):
 
 
 @pytest.mark.slow
-def test_shadow_queue_keeps_no_finished_requests():
+def test_dry_run_queue_keeps_no_finished_requests():
     traffic = drive(max_concurrent=1, max_wait=0.5, enforce=False)
-    shadow = traffic.provider.runtime.gate.shadow
-    assert not shadow._simulated
-    assert not shadow.is_busy
-    assert not shadow.scheduler.pools["default"].in_flight
+    dry_run = traffic.provider.runtime.gate.dry_run
+    assert not dry_run._simulated
+    assert not dry_run.is_busy
+    assert not dry_run.scheduler.pools["default"].in_flight
 
 
 def test_an_enforced_provider_simulates_nothing():
     provider = Provider(enforce=False)
-    assert provider.runtime.gate.shadow is not None
+    assert provider.runtime.gate.dry_run is not None
     provider.update(enforce=True)
-    assert provider.runtime.gate.shadow is None
+    assert provider.runtime.gate.dry_run is None

@@ -1,4 +1,4 @@
-"""The concurrency that our response headers advertise to clients until the adaptive limit has found the capacity.
+"""The concurrency that our response headers advertise to clients until the automatic limit has found the capacity.
 
 It works like TCP's congestion window, for clients that obey the headers. Once per *step* (a few request latencies) it
 grows beyond what was used, quickly at first and then slowly. If a route is slower than its *baseline* (unloaded)
@@ -29,7 +29,7 @@ _DECREASE: Final = 0.4
 _MIN_UTILIZATION: Final = 0.5
 # After a decrease, the latencies need this many steps to show its effect.
 _RECOVERY_STEPS: Final = 2
-# The window shrinks at this latency / baseline, before the adaptive limit queues requests (at 1.4).
+# The window shrinks at this latency / baseline, before the automatic limit queues requests (at 1.4).
 _MIN_SLOWDOWN: Final = log(1.2)
 
 

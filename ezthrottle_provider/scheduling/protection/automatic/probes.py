@@ -1,4 +1,4 @@
-"""The rhythm of the adaptive limit: *steps*, after each of which the window is adjusted, and *probes*.
+"""The rhythm of the automatic limit: *steps*, after each of which the window is adjusted, and *probes*.
 
 Every fourth step is a probe, which closes part of the window to measure the unloaded latency again. That works only if
 all workers probe together. So steps are numbered by the wall clock, and are a power of two seconds long.

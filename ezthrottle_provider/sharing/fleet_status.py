@@ -116,7 +116,7 @@ class Overview:
     processes: tuple[ProcessRow, ...]
     customers: tuple[CustomerState, ...]
     limits: tuple[LimitRow, ...]
-    paces: tuple[RateStatus, ...]  # rate limits
+    rates: tuple[RateStatus, ...]  # rate limits
     quotas: tuple[QuotaRow, ...]  # only ``ezthrottle status`` reads them
     notes: tuple[str, ...]  # warnings about the server, clock skew and omitted rows
     statuses: Mapping[str, ProcessStatus]  # by process name
@@ -211,7 +211,7 @@ def read_overview(client: RedisClient, names: KeyNames) -> Overview:
         processes=processes,
         customers=customers,
         limits=limits,
-        paces=_merge_rates(reports),
+        rates=_merge_rates(reports),
         quotas=(),
         notes=(*_server_notes(server), *_process_notes(processes, reports), *_permission_notes(server, watch_error)),
         statuses=statuses,
@@ -251,7 +251,7 @@ def story_of(statuses: Collection[ProcessStatus]) -> Story:
 
 
 def found_limit(statuses: Iterable[ProcessStatus], pool: str) -> int:
-    """Return the sum of a pool's adaptive limits that are in force. Only such a limit has a reason."""
+    """Return the sum of a pool's automatic limits that are in force. Only such a limit has a reason."""
     return sum(one.slots for status in statuses for one in status.pools if one.pool == pool and one.reason)
 
 
@@ -487,7 +487,7 @@ def _limit_amounts(statuses: Iterable[ProcessStatus]) -> dict[str, int]:
 def _merge_rates(statuses: Iterable[ProcessStatus]) -> tuple[RateStatus, ...]:
     rows: dict[str, RateStatus] = {}
     for status in statuses:
-        for rate in status.paces:
+        for rate in status.rates:
             previous = rows.get(rate.customer)
             if previous is None:
                 rows[rate.customer] = rate

@@ -1,4 +1,4 @@
-"""The adaptive concurrency limit: how many requests run where ``max_concurrent`` is not set.
+"""The automatic concurrency limit: how many requests run where ``max_concurrent`` is not set.
 
 1. Requests beyond their customer's average rate, or beyond the average total rate, are *excess*; the rest are *usual*
    (``surges``). Excess requests are let in gradually (``slow_start``).
@@ -76,7 +76,7 @@ class RunningRequest:
     is_excess: bool = False
 
 
-class AdaptiveLimit:
+class AutomaticLimit:
     """The limit of one pool. A request calls ``admits``, ``begin`` and ``end``; on the fast path only ``observe``."""
 
     def __init__(self, now: float, proof: Proof, warm_up: WarmUp, epoch_s: float = 0.0) -> None:

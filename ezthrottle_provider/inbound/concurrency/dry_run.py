@@ -1,4 +1,4 @@
-"""Shadow mode (``enforce = false``): simulates what the queue would do, without delaying any request.
+"""A dry run (``enforce = false``) simulates what the queue would do, without delaying any request.
 
 Each request runs at once, and is also submitted to a second scheduler with the same limits. There it waits or is
 rejected as if the limits were enforced, and then holds a slot for as long as the real request did. The simulation
@@ -23,7 +23,7 @@ _MAX_EVICTION_STEPS: Final = 50  # per tick
 
 
 @dataclass(slots=True)
-class _ShadowRun:
+class _SimulatedRun:
     """The real request behind a simulated one."""
 
     real: Ticket
@@ -31,7 +31,7 @@ class _ShadowRun:
     cost: float | None = None  # as set by the app; None: the scheduler's default
 
 
-class ShadowQueue:
+class DryRunQueue:
     """Simulates the queue and reports events with ``enforced=False``. The gate's lock makes it thread-safe."""
 
     def __init__(self, scheduler: Scheduler, *, lock: RLock, report: Callable[[Event], None]) -> None:
@@ -40,7 +40,7 @@ class ShadowQueue:
         self._report = report
         # The simulated ticket of each real one, until the real request ends.
         self._simulated: dict[Ticket, Ticket] = {}
-        self._runs: dict[Ticket, _ShadowRun] = {}  # by simulated ticket, while it waits or holds a slot
+        self._runs: dict[Ticket, _SimulatedRun] = {}  # by simulated ticket, while it waits or holds a slot
         # A heap of (end time, tie-breaker, simulated ticket).
         self._ends: list[tuple[float, int, Ticket]] = []
         self._numbers = count()
@@ -78,7 +78,7 @@ class ShadowQueue:
                 events.append(_rejection_event(now, ticket))
             else:
                 self._simulated[real] = ticket
-                self._runs[ticket] = _ShadowRun(real)
+                self._runs[ticket] = _SimulatedRun(real)
                 if ticket.state is State.WAITING:
                     events.append(Queued(depth=ticket.position + 1, enforced=False, **event_fields(ticket, now)))
         self._emit(events)

@@ -15,15 +15,15 @@ from redis import Redis
 from ezthrottle_provider import Customer, Provider
 from ezthrottle_provider.cli import main
 from ezthrottle_provider.cli.common.config import require_redis
-from ezthrottle_provider.cli.common.redis import ClusterReader
-from ezthrottle_provider.dashboard import cluster_source
+from ezthrottle_provider.cli.common.redis import FleetReader
+from ezthrottle_provider.dashboard import fleet_source
 from ezthrottle_provider.dashboard.auth import PageRequest
-from ezthrottle_provider.dashboard.cluster_source import ClusterOperator, ClusterSource
+from ezthrottle_provider.dashboard.fleet_source import FleetOperator, FleetSource
 from ezthrottle_provider.dashboard.runtime_source import source_of
 from ezthrottle_provider.errors import ConfigError
 from ezthrottle_provider.inbound.middleware import limit_checks
 from ezthrottle_provider.scheduling import Caller, Limits, State
-from ezthrottle_provider.sharing.cluster_status import Overview
+from ezthrottle_provider.sharing.fleet_status import Overview
 from ezthrottle_provider.sharing.process_status import parse_statuses
 from testsupport.dashboard.serving import LOGGED_IN
 from testsupport.helpers import until
@@ -126,13 +126,13 @@ def test_the_cluster_operator_pauses_customers_and_validates_limits() -> None:
         shared = {"redis_url": server.url, "secret": SECRET, "namespace": server.fresh_namespace()}
         provider = Provider(**shared)
         provider.runtime.lifecycle.start_blocking()
-        with ClusterReader(
+        with FleetReader(
             require_redis(config_path=None, redis_url=server.url, namespace=shared["namespace"])
         ) as reader:
-            operator = ClusterOperator(reader.names, lambda call: reader.run(lambda client, names: call(client)))
+            operator = FleetOperator(reader.names, lambda call: reader.run(lambda client, names: call(client)))
             operator.pause("ip:192.0.2.7")
             assert {"ip:192.0.2.7"} == operator.paused
-            other = ClusterOperator(reader.names, lambda call: reader.run(lambda client, names: call(client)))
+            other = FleetOperator(reader.names, lambda call: reader.run(lambda client, names: call(client)))
             assert frozenset() == other.runtime.current.paused, "it has not synced yet"
             other.sync()
             assert {"ip:192.0.2.7"} == other.runtime.current.paused
@@ -157,7 +157,7 @@ def test_the_cluster_view_has_each_customers_pool_and_rejections() -> None:
         overview = provider.runtime.redis.member.read_overview
         assert overview is not None
         until(lambda: overview().rejections and [2] == [row.in_flight for row in overview().customers], gate.ticks.tick)
-        source = ClusterSource(overview)
+        source = FleetSource(overview)
         until(lambda: source.view().rejected, gate.ticks.tick)
         [row] = source.view().customers
         assert ("reports", 2, 1, 3) == (row.pool, row.in_flight, row.waiting, row.refused)
@@ -175,7 +175,7 @@ def test_redis_is_polled_only_while_viewed_and_a_slow_poll_does_not_block_the_vi
 
     with (
         redis_server() as server,
-        ClusterReader(require_redis(config_path=None, redis_url=server.url, namespace="shop")) as reader,
+        FleetReader(require_redis(config_path=None, redis_url=server.url, namespace="shop")) as reader,
     ):
 
         def read_status() -> Overview:
@@ -183,9 +183,9 @@ def test_redis_is_polled_only_while_viewed_and_a_slow_poll_does_not_block_the_vi
             reads.append(reader.read_status())
             return reads[-1]
 
-        source = ClusterSource(read_status, idle_timeout_s=0.0)
+        source = FleetSource(read_status, idle_timeout_s=0.0)
         with monkeypatch.context() as patch:
-            patch.setattr(cluster_source, "_FIRST_POLL_TIMEOUT_S", 0.0)
+            patch.setattr(fleet_source, "_FIRST_POLL_TIMEOUT_S", 0.0)
             assert "the dashboard is loading" in source.view().findings[0].text
         may_respond.set()
         until(lambda: "no process is connected" in source.view().findings[0].text, lambda: None)
@@ -213,7 +213,7 @@ def test_a_standalone_dashboard_sums_up_all_workers_and_its_actions_reach_them(o
             worker.runtime.gate.ticks.tick()
 
     until(lambda: [8] == [row.in_flight for row in standalone.runtime.redis.member.read_overview().customers], tick)
-    source = ClusterSource(standalone.runtime.redis.member.read_overview, local=source_of(workers[1].runtime))
+    source = FleetSource(standalone.runtime.redis.member.read_overview, local=source_of(workers[1].runtime))
     view = source.view()
     details = source.customer("id:7")
     assert [(4, 1), (4, 1)] == [(chart[0].running, chart[0].waiting) for chart in view.charts]

@@ -1,4 +1,4 @@
-"""Applies the adaptive limit to a pool: which requests start, and how many slots it has."""
+"""Applies the automatic limit to a pool: which requests start, and how many slots it has."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from typing import Final
 from ezthrottle_provider.scheduling.flows import Ticket
 from ezthrottle_provider.scheduling.pools import Pool
 
-from .adaptive_limit import AdaptiveLimit, RunningRequest
 from .announced_window import INITIAL_WINDOW, AnnouncedWindow
+from .automatic_limit import AutomaticLimit, RunningRequest
 from .slow_start import MIN_SURGE
 
 NO_LIMIT: Final = 2**30
@@ -23,19 +23,19 @@ _NEWCOMER_SAMPLE_SIZE: Final = 64  # the latest running requests
 
 
 class AppliedLimit:
-    """The adaptive limit of one pool."""
+    """The automatic limit of one pool."""
 
-    def __init__(self, pool: Pool, adaptive: AdaptiveLimit) -> None:
-        self.adaptive = adaptive
+    def __init__(self, pool: Pool, automatic: AutomaticLimit) -> None:
+        self.automatic = automatic
         # The limit's record of each request that it counts. Requests that another rule is in charge of have none.
         self.runs: dict[Ticket, RunningRequest] = {}
         self.window_capacity: float | None = None  # what the flooders' window has found
-        self._announced = AnnouncedWindow(adaptive.ticked_at)
+        self._announced = AnnouncedWindow(automatic.ticked_at)
         self._pool = pool
 
     def set_bounds(self, minimum: int, maximum: float) -> None:
-        self.adaptive.minimum = minimum
-        self.adaptive.maximum = maximum
+        self.automatic.minimum = minimum
+        self.automatic.maximum = maximum
         self._resize_pool()
 
     def admits(self, now: float, ticket: Ticket, *, in_turn: bool) -> bool:
@@ -44,19 +44,19 @@ class AppliedLimit:
         The limit favours callers that send little, which each of a scraper's addresses does. So beside customers,
         unverified callers count as one, and overtake no customer. The members of a shared queue always count as one.
         """
-        adaptive = self.adaptive
+        automatic = self.automatic
         pool = self._pool
         route = ticket.request_class.route
         customer = ticket.flow.customer
         contender = customer.contender
-        if customer.verified or not pool.root.demand or not adaptive.loads.find(now, route).is_limited:
-            if adaptive.admits(now, contender.id, route, contender.in_flight):
+        if customer.verified or not pool.root.demand or not automatic.loads.find(now, route).is_limited:
+            if automatic.admits(now, contender.id, route, contender.in_flight):
                 return True
             return ticket.flow is not customer and self._is_newcomer(ticket)
 
         if (pool.has_waiting_customers and not in_turn) or self._is_unverified_share_used_up():
             return False
-        return adaptive.admits(now, contender.id, route, pool.unverified_flow.in_flight)
+        return automatic.admits(now, contender.id, route, pool.unverified_flow.in_flight)
 
     def _is_unverified_share_used_up(self) -> bool:
         """Return whether unverified callers have their share, while customers alone exceed the capacity.
@@ -64,7 +64,7 @@ class AppliedLimit:
         Such customers may wait inside the app, where the round robin does not see them.
         """
         pool = self._pool
-        running = self.adaptive.loads.limited.running
+        running = self.automatic.loads.limited.running
         unverified = pool.unverified_flow.in_flight
         is_filled_by_customers = running - unverified > pool.slots
         allowed = max(1.0, pool.unverified_share * (running + 1))
@@ -72,8 +72,8 @@ class AppliedLimit:
 
     def may_overtake_own(self, now: float, ticket: Ticket) -> bool:
         """Return whether the waiting requests of a customer are throttled for another route or credential."""
-        adaptive = self.adaptive
-        if adaptive.is_limited != adaptive.loads.find(now, ticket.request_class.route).is_limited:
+        automatic = self.automatic
+        if automatic.is_limited != automatic.loads.find(now, ticket.request_class.route).is_limited:
             return True
         return not ticket.flow.waiting and self._is_newcomer(ticket)
 
@@ -85,7 +85,7 @@ class AppliedLimit:
         """
         leaf = ticket.flow
         address = leaf.customer
-        if leaf is address or leaf.running or self.adaptive.is_limited or not ticket.caller.is_unnamed:
+        if leaf is address or leaf.running or self.automatic.is_limited or not ticket.caller.is_unnamed:
             return False
         latest = islice(reversed(self._pool.running), _NEWCOMER_SAMPLE_SIZE)
         by_key = Counter(other.caller.key for other in latest if other.flow.customer is address)
@@ -94,28 +94,28 @@ class AppliedLimit:
     def forget(self, ticket: Ticket) -> None:
         """Stop counting a running request, since another rule is in charge of it from now on."""
         if (run := self.runs.pop(ticket, None)) is not None:
-            self.adaptive.count(run, -1)
+            self.automatic.count(run, -1)
 
     def tick(self, now: float, *, has_backlog: bool) -> None:
         """Adjust the limit."""
-        adaptive = self.adaptive
-        adaptive.tick(now, has_backlog=has_backlog)
+        automatic = self.automatic
+        automatic.tick(now, has_backlog=has_backlog)
 
         for ticket in islice(reversed(self._pool.running), _WINDOW_SAMPLE_SIZE):
             contender = ticket.flow.customer.contender
             self._announced.observe(contender.in_flight, contender.limits.weight)
-        self._announced.update(now, adaptive.probes.step_s, adaptive.routes.values())
+        self._announced.update(now, automatic.probes.step_s, automatic.routes.values())
         self._resize_pool()
 
     def _resize_pool(self) -> None:
         """Derive the pool's ``slots``, ``announced_slots`` and ``limit``."""
-        adaptive = self.adaptive
+        automatic = self.automatic
         pool = self._pool
-        capacity = adaptive.capacity if adaptive.is_limited else self.window_capacity
+        capacity = automatic.capacity if automatic.is_limited else self.window_capacity
         slots = capacity or max(_NOMINAL_SLOTS, 2 * pool.charged_in_flight)
-        pool.resize(round(min(adaptive.maximum, max(adaptive.minimum, slots))))
+        pool.resize(round(min(automatic.maximum, max(automatic.minimum, slots))))
         if capacity is None:
             size = self._announced.size * (pool.root.demand + pool.unverified.demand)
-            pool.announced_slots = round(min(adaptive.maximum, max(adaptive.minimum, INITIAL_WINDOW, size)))
-        pool.limit = int(min(adaptive.maximum, NO_LIMIT))
+            pool.announced_slots = round(min(automatic.maximum, max(automatic.minimum, INITIAL_WINDOW, size)))
+        pool.limit = int(min(automatic.maximum, NO_LIMIT))
         pool.update_fast_path()
