@@ -24,7 +24,7 @@ from .outbound.client_mode.client_turn import ClientBinding, ClientTurn, is_stre
 from .outbound.http.aiohttp_compat import call_when_done_with, put_back
 from .outbound.http.models import Failure
 from .outbound.http.token_usage import UsageReader
-from .outbound.rules.job import Job
+from .outbound.rules.call import Call
 
 __all__ = ["EZThrottleMiddleware"]
 
@@ -84,14 +84,14 @@ class EZThrottleMiddleware:
         self._core.guard.check_name(url)
         payload = request.body
         content = await payload.as_bytes() if isinstance(payload, aiohttp.BytesPayload) else b""
-        job = Job(url=url, method=request.method, headers=tuple(request.headers.items()), body=content)
+        call = Call(url=url, method=request.method, headers=tuple(request.headers.items()), body=content)
 
         user_id = user_id_of(self._user, request)
         # A payload of known size rewinds itself. Any other is passed on as a body that can be read only once.
         is_repeatable = isinstance(payload, bytes) or (payload.size is not None and not payload.consumed)
         body = None if is_repeatable else payload
         binding = ClientBinding(request.headers, cost=None, user=user_id, failure_of=_failure_of, body=body)
-        return ClientTurn(self._core, job, binding, self._core.wait_limits(job, timeout_s=None))
+        return ClientTurn(self._core, call, binding, self._core.wait_limits(call, timeout_s=None))
 
 
 async def _report(response: ClientResponse, turn: ClientTurn) -> None:

@@ -15,7 +15,7 @@ from .outbound.client_mode.adapters import DEFAULT_MAX_WAIT_S, AdapterCore
 from .outbound.client_mode.call_arguments import UserId, header_pairs, user_id_of
 from .outbound.client_mode.client_turn import ClientBinding, ClientTurn
 from .outbound.client_mode.urllib3_bodies import follow_body
-from .outbound.rules.job import Job
+from .outbound.rules.call import Call
 from .outbound.rules.retry.wait_limits import WaitLimits
 
 __all__ = ["EZThrottleHook"]
@@ -69,18 +69,18 @@ class EZThrottleHook:
         self._core.guard.check_name(request.url)
         body = request.body
         content = body if isinstance(body, bytes) else b""
-        job = Job(url=request.url, method=request.method, headers=tuple(header_pairs(request.headers)), body=content)
+        call = Call(url=request.url, method=request.method, headers=tuple(header_pairs(request.headers)), body=content)
 
         user_id = user_id_of(self._user, request)
         # botocore retries and rewinds by itself, and a header that is added now would not be signed.
         binding = ClientBinding({}, cost=None, user=user_id, failure_of=lambda error: None, body=None)
-        turn = ClientTurn(self._core, job, binding, self._wait_limits(job, request.context))
+        turn = ClientTurn(self._core, call, binding, self._wait_limits(call, request.context))
         request.context[_CONTEXT_KEY] = _Attempt(turn, request.stream_output)
 
-    def _wait_limits(self, job: Job, context: dict[str, Any]) -> WaitLimits:
+    def _wait_limits(self, call: Call, context: dict[str, Any]) -> WaitLimits:
         """Return the time that a call has left. Its attempts share a context, and botocore sleeps between them."""
         if _LIMITS_KEY not in context:
-            context[_LIMITS_KEY] = self._core.wait_limits(job, timeout_s=None)
+            context[_LIMITS_KEY] = self._core.wait_limits(call, timeout_s=None)
         limits: WaitLimits = context[_LIMITS_KEY]
         if _ENDED_KEY in context:
             limits.count_wait(time.monotonic() - context.pop(_ENDED_KEY))

@@ -29,8 +29,8 @@ from ezthrottle_provider.outbound.jobs.backends.http_api import (
 from ezthrottle_provider.outbound.jobs.backends.tenant_jobs import TenantJobs
 from ezthrottle_provider.outbound.jobs.backends.waiting import receipts_async
 from ezthrottle_provider.outbound.jobs.ids import id_text
+from ezthrottle_provider.outbound.jobs.job import Job
 from ezthrottle_provider.outbound.jobs.parsing import FOLLOW_UP_FIELDS
-from ezthrottle_provider.outbound.rules.job import Job
 from ezthrottle_provider.outbound.rules.tenant import Tenant
 
 from .jobs_api import IDEMPOTENCY_KEY, enqueue

@@ -20,8 +20,8 @@ from ezthrottle_provider.outbound.jobs.causes import cause_of
 from ezthrottle_provider.outbound.jobs.deliveries import brief_payload
 from ezthrottle_provider.outbound.jobs.engine.events import JobEvent
 from ezthrottle_provider.outbound.jobs.ids import id_text
+from ezthrottle_provider.outbound.jobs.job import Job
 from ezthrottle_provider.outbound.jobs.states import Accepted, JobRecord
-from ezthrottle_provider.outbound.rules.job import Job
 from ezthrottle_provider.outbound.rules.tenant import Tenant
 
 _REQUIRED: Final = ("user_id", "url", "method", "idempotent_key")

@@ -19,9 +19,9 @@ from starlette.responses import Response
 from ezthrottle_provider.outbound.jobs.backends.http_api import BadRequestError
 from ezthrottle_provider.outbound.jobs.backends.tenant_jobs import TenantJobs
 from ezthrottle_provider.outbound.jobs.engine.events import JobEvent
+from ezthrottle_provider.outbound.jobs.job import Job
 from ezthrottle_provider.outbound.jobs.parsing import is_valid_header
 from ezthrottle_provider.outbound.jobs.states import JobOutcome
-from ezthrottle_provider.outbound.rules.job import Job
 from ezthrottle_provider.outbound.rules.tenant import Tenant
 
 from .jobs_api import enqueue, read_job, stream

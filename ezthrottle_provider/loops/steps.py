@@ -52,7 +52,7 @@ async def run_async[T](steps: Steps[T], *, on_error: Callable[[Exception], T] | 
     except StopIteration as stop:
         result: T = stop.value
         return result
-    except Exception as error:
+    except Exception as error:  # raised again, unless the caller has a use for it
         if on_error is None:
             raise
         steps.close()

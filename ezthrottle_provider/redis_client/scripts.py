@@ -26,3 +26,8 @@ class Script:
 def read_lua(name: str, package: str) -> str:
     """Return the source of a file in the folder ``lua`` of a package."""
     return files(package).joinpath("lua", f"{name}.lua").read_text(encoding="utf-8")
+
+
+def validating_script(name: str, source: str) -> Script:
+    """Return a script with ``arguments.lua``, the shared validation helpers, prepended."""
+    return Script(name, f"local NAME = '{name}'\n" + read_lua("arguments", __package__) + source)

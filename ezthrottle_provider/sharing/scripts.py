@@ -4,16 +4,11 @@ from __future__ import annotations
 
 from typing import Final
 
-from ezthrottle_provider.redis_client.scripts import Script, read_lua
+from ezthrottle_provider.redis_client.scripts import Script, read_lua, validating_script
 
 
 def source_of(name: str) -> str:
     return read_lua(name, __package__)
-
-
-def validating_script(name: str, source: str) -> Script:
-    """Return a script with ``arguments.lua``, the shared validation helpers, prepended."""
-    return Script(name, f"local NAME = '{name}'\n" + source_of("arguments") + source)
 
 
 # The scripts of a process's periodic round trip (``sync_thread``).

@@ -21,12 +21,12 @@ import pytest
 from ezthrottle_provider.config.outbound import load_outbound
 from ezthrottle_provider.outbound.jobs.backends.open_store import open_store
 from ezthrottle_provider.outbound.jobs.engine.queue_registry import QueueRegistry
+from ezthrottle_provider.outbound.jobs.job import Job
 from ezthrottle_provider.outbound.jobs.stores.redis.encoding import ASSIGNMENT_MESSAGES, AssignedJob
 from ezthrottle_provider.outbound.jobs.stores.redis.scripts import BATCH
 from ezthrottle_provider.outbound.limiter.redis_link import redis_connector
 from ezthrottle_provider.outbound.limiter.round_trip import NAMES
 from ezthrottle_provider.outbound.limiter.scripts import TOTAL
-from ezthrottle_provider.outbound.rules.job import Job
 from ezthrottle_provider.outbound.rules.ratelimit.budgets import BudgetAmount
 from ezthrottle_provider.outbound.rules.ratelimit.totals import COSTS_SAMPLED, Answer, Ask, Ledger, Total
 from ezthrottle_provider.outbound.rules.retry.budget import RetryBudget

@@ -44,6 +44,7 @@ LAYERS = """
     ledger
     sharing
     sharing.exchange
+    sharing.scripts
     redis_client
     monitor config logs
     customers

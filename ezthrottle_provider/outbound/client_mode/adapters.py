@@ -15,7 +15,7 @@ from ezthrottle_provider.config.schema import MISSING
 from ezthrottle_provider.outbound.http.urls import origin_of
 from ezthrottle_provider.outbound.limiter.pacer import Pacer
 from ezthrottle_provider.outbound.limiter.redis_link import redis_connector
-from ezthrottle_provider.outbound.rules.job import Job
+from ezthrottle_provider.outbound.rules.call import Call
 from ezthrottle_provider.outbound.rules.ratelimit.signed_requests import signature_lasts_s
 from ezthrottle_provider.outbound.rules.retry.client_retries import RetryBudgets
 from ezthrottle_provider.outbound.rules.retry.wait_limits import WaitLimits
@@ -75,13 +75,13 @@ class AdapterCore:
         self.retry_budgets = RetryBudgets()
         self.pacer = _pacer_for(settings, redis_url)
 
-    def wait_limits(self, job: Job, *, timeout_s: float | None) -> WaitLimits:
+    def wait_limits(self, call: Call, *, timeout_s: float | None) -> WaitLimits:
         """Return the time that a new request has for waiting. ``timeout_s`` is that of its client."""
         return WaitLimits(
             time.monotonic(),
             timeout_s=timeout_s,
             max_wait_s=self._max_wait_s,
-            signature_s=signature_lasts_s(job),
+            signature_s=signature_lasts_s(call),
             min_turn_s=self._min_turn_s,
         )
 

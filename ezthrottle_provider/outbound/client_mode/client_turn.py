@@ -31,7 +31,7 @@ from ezthrottle_provider.outbound.http.token_usage import TokenUsage
 from ezthrottle_provider.outbound.limiter.key_state import KeyState
 from ezthrottle_provider.outbound.limiter.pacer import Pacer
 from ezthrottle_provider.outbound.limiter.waiting_line import PacerWaiter
-from ezthrottle_provider.outbound.rules.job import Job
+from ezthrottle_provider.outbound.rules.call import Call
 from ezthrottle_provider.outbound.rules.ratelimit.budgets import NOT_SERVED, Cost
 from ezthrottle_provider.outbound.rules.ratelimit.limiter import RateLimitInfo
 from ezthrottle_provider.outbound.rules.ratelimit.llm_tokens import cost_of_usage
@@ -96,23 +96,23 @@ class ClientTurn(Turn):
     a timeout. The ``limits`` of its waiting come from ``AdapterCore.wait_limits``.
     """
 
-    def __init__(self, core: AdapterCore, job: Job, binding: ClientBinding, limits: WaitLimits) -> None:
-        job = structs.replace(job, user_id=binding.user, has_own_key=job.has_idempotency_header)
+    def __init__(self, core: AdapterCore, call: Call, binding: ClientBinding, limits: WaitLimits) -> None:
+        call = structs.replace(call, user_id=binding.user, has_own_key=call.has_idempotency_header)
         rewind = _rewinder_of(binding)
-        super().__init__(core, job, cost=binding.cost, limits=limits, rewind=rewind)
+        super().__init__(core, call, cost=binding.cost, limits=limits, rewind=rewind)
         self._binding = binding
         self._timeout: Exception | None = None  # of an attempt that may have been served, and is being repeated
         # This much of a response's body is read even if it is no error.
-        self._needed_bytes = body_bytes_needed(core.settings.apis.for_origin(self._origin), job)
+        self._needed_bytes = body_bytes_needed(core.settings.apis.for_origin(self._origin), call)
 
         key = str(uuid4()) if self._destination.idempotent and rewind else ""
-        self._has_added_key = bool(key) and job.headers_with_key(key) != job.headers
+        self._has_added_key = bool(key) and call.headers_with_key(key) != call.headers
         if self._has_added_key:
             binding.headers["Idempotency-Key"] = key
             self._is_keyed = True
 
     def _may_repeat(self) -> bool:
-        return self._destination.may_repeat(self._job)
+        return self._destination.may_repeat(self._call)
 
     @contextmanager
     def retrying(self) -> Iterator[None]:
@@ -199,7 +199,7 @@ class ClientTurn(Turn):
         if is_owed:
             failure = replace(failure, final=False)
             self._limits.allow_repeat(time.monotonic() - self._started_at, is_first=not self._retries.attempts)
-        self._plan_retry(self._retries.next_delay_s(self._job, failure, RateLimitInfo(), is_owed=is_owed))
+        self._plan_retry(self._retries.next_delay_s(self._call, failure, RateLimitInfo(), is_owed=is_owed))
 
 
 def is_stream_type(content_type: str) -> bool:

@@ -13,9 +13,9 @@ from msgspec import Struct
 
 from ezthrottle_provider.outbound.http.models import charset_of
 from ezthrottle_provider.outbound.http.urls import redact_url
-from ezthrottle_provider.outbound.rules.job import Job
 
 from .causes import JobAttempt, attempts_of
+from .job import Job
 from .states import JobOutcome, JobRecord
 from .stores.interface import Reader
 from .workflow_tree import draw

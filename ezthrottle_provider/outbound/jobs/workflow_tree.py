@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from ezthrottle_provider.outbound.http.urls import redact_url
-from ezthrottle_provider.outbound.rules.job import Job
 
+from .job import Job
 from .states import JobLink, JobRecord
 from .stores.interface import Reader
 

@@ -1,6 +1,6 @@
 """The Lua scripts of ``pacer/lua``, through which processes share the limits of outbound requests.
 
-Their helpers, ``arguments.lua``, are in ``sharing/lua``.
+Their helpers, ``arguments.lua``, are in ``redis_client/lua``.
 """
 
 from __future__ import annotations
@@ -8,8 +8,7 @@ from __future__ import annotations
 from typing import Final
 
 from ezthrottle_provider.outbound.rules.ratelimit import budgets, totals
-from ezthrottle_provider.redis_client.scripts import Script, read_lua
-from ezthrottle_provider.sharing.scripts import validating_script
+from ezthrottle_provider.redis_client.scripts import Script, read_lua, validating_script
 
 _TOTAL_CONSTANTS: Final = {
     "HORIZON_S": totals.HORIZON_S,

@@ -23,7 +23,7 @@ from ezthrottle_provider.outbound.http.ssrf import AddressGuard
 from ezthrottle_provider.outbound.http.urls import origin_of
 from ezthrottle_provider.scheduling.callers import Limits as Weight
 
-from .job import TENANT_SEPARATOR, Job
+from .call import TENANT_SEPARATOR, Call
 from .ratelimit.budgets import REQUESTS, BudgetAmount
 from .ratelimit.key_headers import guess_key
 from .ratelimit.known_apis import Apis, known_apis
@@ -66,13 +66,13 @@ class DestinationSettings:
     is_declared_idempotent: bool = False  # by the config
     harmless: str = ""  # as in ``ApiEntry``
 
-    def has_effect(self, job: Job) -> bool:
+    def has_effect(self, call: Call) -> bool:
         """Return whether a request does something that must not be done twice, as by two providers."""
-        return _has_effect(job, self.harmless)
+        return _has_effect(call, self.harmless)
 
-    def may_repeat(self, job: Job) -> bool:
+    def may_repeat(self, call: Call) -> bool:
         """Return whether a request may be sent here again if its outcome is unknown."""
-        return self.idempotent or job.has_own_key or not self.has_effect(job)
+        return self.idempotent or call.has_own_key or not self.has_effect(call)
 
     def limit_name(self, key: str, account: str) -> str:
         """Return the name of the limit that the jobs of a queue count against."""
@@ -142,9 +142,9 @@ class Settings:
         """Return the config entry of an origin, without importing the functions that it names."""
         return next(self._matching_entries(origin), _DEFAULT_ENTRY)
 
-    def has_effect(self, job: Job) -> bool:
+    def has_effect(self, call: Call) -> bool:
         """Return ``DestinationSettings.has_effect``, without importing the functions that the config names."""
-        return _has_effect(job, self.apis.for_origin(job.origin).harmless)
+        return _has_effect(call, self.apis.for_origin(call.origin).harmless)
 
     def key_rule(self, origin: str) -> KeyRule:
         """Return whose limit a request to an origin counts against."""
@@ -176,42 +176,42 @@ class Settings:
                 yield self._entries[exact]
         yield from (entry for pattern, entry in self._entries.items() if pattern.matches(host, port))
 
-    def limit_key_of(self, job: Job) -> str:
+    def limit_key_of(self, call: Call) -> str:
         """Return the key that groups requests under one rate limit. It may contain the API key, so it is a secret.
 
         Where each user has a separate limit, the caller adds the user.
         """
-        settings = self.for_origin(job.origin)
-        return self._limit_key(job, settings, settings.key_rule)
+        settings = self.for_origin(call.origin)
+        return self._limit_key(call, settings, settings.key_rule)
 
-    def former_limit_key_of(self, job: Job) -> str | None:
+    def former_limit_key_of(self, call: Call) -> str | None:
         """Return what ``limit_key_of`` was for the jobs that older versions have stored; None if the same."""
-        if job.delivers or not job.url:
+        if call.delivers or not call.url:
             return None
 
-        settings = self.for_origin(job.origin)
+        settings = self.for_origin(call.origin)
         if settings.is_per_address:
             return None
 
         rule = settings.key_rule
         # Most requests end here, without a search of their URL.
-        if rule == DEFAULT_RULE and not guess_key(job.headers):
+        if rule == DEFAULT_RULE and not guess_key(call.headers):
             return None
 
-        key = "" if rule.is_users_limit(job) else find_api_key(job.headers, job.url, self.apis, rule)
-        if key == find_api_key(job.headers, job.url, self.apis, FORMER_RULE):
+        key = "" if rule.is_users_limit(call) else find_api_key(call.headers, call.url, self.apis, rule)
+        if key == find_api_key(call.headers, call.url, self.apis, FORMER_RULE):
             return None
-        return self._limit_key(job, settings, FORMER_RULE)
+        return self._limit_key(call, settings, FORMER_RULE)
 
-    def _limit_key(self, job: Job, settings: DestinationSettings, rule: KeyRule) -> str:
+    def _limit_key(self, call: Call, settings: DestinationSettings, rule: KeyRule) -> str:
         if settings.is_per_address:
             return ""
 
-        omit_key = rule.is_users_limit(job)
+        omit_key = rule.is_users_limit(call)
         if not settings.is_split:
-            return "" if omit_key else find_api_key(job.headers, job.url, self.apis, rule)
+            return "" if omit_key else find_api_key(call.headers, call.url, self.apis, rule)
         return rate_limit_key(
-            job.method, job.url, job.headers, job.body, settings.limits_per, self.apis, rule=rule, omit_key=omit_key
+            call.method, call.url, call.headers, call.body, settings.limits_per, self.apis, rule=rule, omit_key=omit_key
         )
 
     def address_guard(self) -> AddressGuard:
@@ -297,8 +297,8 @@ class _Weights(dict[str, Weight]):
         return self["default"]
 
 
-def _has_effect(job: Job, harmless: str) -> bool:
-    return not (job.is_idempotent or (harmless and re.fullmatch(harmless, urlsplit(job.url).path)))
+def _has_effect(call: Call, harmless: str) -> bool:
+    return not (call.is_idempotent or (harmless and re.fullmatch(harmless, urlsplit(call.url).path)))
 
 
 def _rate_of(

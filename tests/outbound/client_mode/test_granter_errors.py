@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 from ezthrottle_provider.config.outbound import load_outbound
+from ezthrottle_provider.outbound.jobs.job import Job
 from ezthrottle_provider.outbound.limiter.pacer import Pacer
 from ezthrottle_provider.outbound.limiter.waiting_line import PacerWaiter
-from ezthrottle_provider.outbound.rules.job import Job
 from ezthrottle_provider.outbound.rules.ratelimit.cooldowns import Scopes
 from ezthrottle_provider.outbound.rules.ratelimit.scopes import FORMER_RULE, scopes_of
 from ezthrottle_provider.outbound.rules.settings import Settings

@@ -28,10 +28,10 @@ URL = "http://127.0.0.1/"
 def test_httpx_body_is_read_from_content_or_counts_as_empty(library: Any) -> None:
     request = library.Request("POST", URL, content=b"abc")
     with EZThrottleTransport() as transport:
-        assert b"abc" == transport._new_turn(request)._job.body
+        assert b"abc" == transport._new_turn(request)._call.body
 
         del request._content
-        assert b"" == transport._new_turn(request)._job.body
+        assert b"" == transport._new_turn(request)._call.body
 
 
 @each_httpx

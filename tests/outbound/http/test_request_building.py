@@ -10,8 +10,8 @@ from ezthrottle_provider.errors import JobError
 from ezthrottle_provider.outbound.http.models import RawResponse, Request
 from ezthrottle_provider.outbound.http.redirects import build_redirect
 from ezthrottle_provider.outbound.http.urls import target_of
+from ezthrottle_provider.outbound.jobs.job import Job
 from ezthrottle_provider.outbound.jobs.parsing import parse
-from ezthrottle_provider.outbound.rules.job import Job
 from ezthrottle_provider.outbound.rules.ratelimit.scopes import find_api_key, rate_limit_key
 
 URL = "https://api.example.com/orders"

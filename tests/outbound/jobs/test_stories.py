@@ -7,9 +7,9 @@ from base64 import b64encode
 
 import pytest
 
+from ezthrottle_provider.outbound.jobs.job import Job
 from ezthrottle_provider.outbound.jobs.states import JobOutcome
 from ezthrottle_provider.outbound.jobs.stories import response_lines
-from ezthrottle_provider.outbound.rules.job import Job
 
 SECRET = "hunter-two"
 URL = "https://api.example.com/v1/charges"

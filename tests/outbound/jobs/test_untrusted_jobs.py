@@ -19,9 +19,9 @@ from yarl import URL
 from ezthrottle_provider.errors import JobError
 from ezthrottle_provider.outbound.client import EZThrottle
 from ezthrottle_provider.outbound.http.ssrf import AddressGuard, is_public
+from ezthrottle_provider.outbound.jobs.job import Job, Webhook
 from ezthrottle_provider.outbound.jobs.parsing import parse
 from ezthrottle_provider.outbound.jobs.stores.encryption import JobCodec, StoreCipher
-from ezthrottle_provider.outbound.rules.job import Job, Webhook
 from testsupport.outbound.fake_api import API
 from testsupport.outbound.fixtures import Clients
 from testsupport.outbound.malformed_servers import malformed_server, raw_response, sends

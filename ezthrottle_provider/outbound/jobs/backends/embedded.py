@@ -22,6 +22,7 @@ from ezthrottle_provider.outbound.http.models import Failure, RawResponse, Reque
 from ezthrottle_provider.outbound.jobs.deliveries import WEBHOOK_DELAY_MS, new_credentials, parse_event
 from ezthrottle_provider.outbound.jobs.engine.engine import Engine
 from ezthrottle_provider.outbound.jobs.engine.events import Listener
+from ezthrottle_provider.outbound.jobs.job import Job
 from ezthrottle_provider.outbound.jobs.parsing import to_epoch_ms
 from ezthrottle_provider.outbound.jobs.results import DestinationStatus, JobStatus, ReceiverStatus
 from ezthrottle_provider.outbound.jobs.states import (
@@ -38,7 +39,6 @@ from ezthrottle_provider.outbound.jobs.webhooks.lookup import find_receiver, lis
 from ezthrottle_provider.outbound.jobs.webhooks.secrets import WebhookSecrets
 from ezthrottle_provider.outbound.limiter.redis_link import redis_connector
 from ezthrottle_provider.outbound.limiter.resuming import resume_transports
-from ezthrottle_provider.outbound.rules.job import Job
 from ezthrottle_provider.outbound.rules.ratelimit.pauses import Resumption, parse_destination
 from ezthrottle_provider.outbound.rules.retry.policy import UNKNOWN
 from ezthrottle_provider.outbound.rules.settings import DestinationSettings, Settings

@@ -22,11 +22,11 @@ from ezthrottle_provider import errors
 from ezthrottle_provider.internal.request_keys import Headers
 from ezthrottle_provider.outbound.jobs.engine.events import JobEvent
 from ezthrottle_provider.outbound.jobs.ids import id_text
+from ezthrottle_provider.outbound.jobs.job import Job
 from ezthrottle_provider.outbound.jobs.parsing import fields_of
 from ezthrottle_provider.outbound.jobs.results import JobStatus
 from ezthrottle_provider.outbound.jobs.states import JobOutcome
 from ezthrottle_provider.outbound.jobs.stores.interface import PAGE_PAUSE_S, pages
-from ezthrottle_provider.outbound.rules.job import Job
 from ezthrottle_provider.outbound.rules.ratelimit.pauses import parse_destination
 from ezthrottle_provider.outbound.rules.tenant import Tenant
 

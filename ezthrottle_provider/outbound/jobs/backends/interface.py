@@ -14,11 +14,11 @@ from typing import Any, Protocol
 from ezthrottle_provider.errors import StoreInUseError
 from ezthrottle_provider.outbound.http.models import Failure, RawResponse, Request
 from ezthrottle_provider.outbound.jobs.engine.events import Listener
+from ezthrottle_provider.outbound.jobs.job import Job
 from ezthrottle_provider.outbound.jobs.results import DestinationStatus, JobStatus, ReceiverStatus
 from ezthrottle_provider.outbound.jobs.states import Accepted, JobOutcome, Status
 from ezthrottle_provider.outbound.jobs.stores.interface import Store
 from ezthrottle_provider.outbound.jobs.stories import JobStory
-from ezthrottle_provider.outbound.rules.job import Job
 from ezthrottle_provider.outbound.rules.settings import DestinationSettings
 
 from .tracing import Tracing

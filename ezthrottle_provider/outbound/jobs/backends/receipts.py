@@ -7,8 +7,8 @@ from contextlib import suppress
 from typing import Any
 
 from ezthrottle_provider.errors import StoreError
+from ezthrottle_provider.outbound.jobs.job import Job
 from ezthrottle_provider.outbound.jobs.states import Accepted, Status
-from ezthrottle_provider.outbound.rules.job import Job
 
 Receipt = dict[str, Any]
 FindStatuses = Callable[[Sequence[str]], Mapping[str, Status]]

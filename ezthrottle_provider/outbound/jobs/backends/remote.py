@@ -34,11 +34,11 @@ from ezthrottle_provider.outbound.jobs.deliveries import (
 )
 from ezthrottle_provider.outbound.jobs.engine.events import JobEvent, Listener
 from ezthrottle_provider.outbound.jobs.engine.loop import cancel_other_tasks, new_loop, run_loop
+from ezthrottle_provider.outbound.jobs.job import Job
 from ezthrottle_provider.outbound.jobs.parsing import to_epoch_ms
 from ezthrottle_provider.outbound.jobs.results import DestinationStatus, JobStatus, ReceiverStatus
 from ezthrottle_provider.outbound.jobs.states import Accepted, JobOutcome, Status
 from ezthrottle_provider.outbound.jobs.stories import JobStory
-from ezthrottle_provider.outbound.rules.job import Job
 from ezthrottle_provider.outbound.rules.ratelimit.pauses import parse_destination
 from ezthrottle_provider.outbound.rules.settings import DestinationSettings, Settings
 

@@ -13,11 +13,11 @@ from msgspec import structs
 from ezthrottle_provider.errors import AdmissionError, JobError, StoreError
 from ezthrottle_provider.outbound.jobs.causes import result_in
 from ezthrottle_provider.outbound.jobs.engine.events import JobEvent
+from ezthrottle_provider.outbound.jobs.job import Job
 from ezthrottle_provider.outbound.jobs.parsing import FOLLOW_UP_FIELDS, parse
 from ezthrottle_provider.outbound.jobs.results import DestinationStatus, JobStatus
 from ezthrottle_provider.outbound.jobs.states import Accepted, JobRecord, Status
 from ezthrottle_provider.outbound.jobs.stores.sqlite.store import SQLiteStore
-from ezthrottle_provider.outbound.rules.job import Job
 from ezthrottle_provider.outbound.rules.tenant import Tenant
 
 from .embedded import Embedded, job_not_found

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from ezthrottle_provider.outbound.http.models import Transport
-from ezthrottle_provider.outbound.rules.job import Job
+from ezthrottle_provider.outbound.jobs.job import Job
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -12,10 +12,10 @@ from typing import Any, Final
 
 from ezthrottle_provider.outbound.jobs.engine.events import JobEvent
 from ezthrottle_provider.outbound.jobs.engine.loop import Mailbox
+from ezthrottle_provider.outbound.jobs.job import Job
 from ezthrottle_provider.outbound.jobs.states import Accepted
 from ezthrottle_provider.outbound.jobs.stores.interface import settle
 from ezthrottle_provider.outbound.jobs.threads import DaemonPool
-from ezthrottle_provider.outbound.rules.job import Job
 
 from .handle import BackendHandle
 from .interface import Backend

@@ -13,10 +13,10 @@ from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any, NamedTuple, Protocol
 
+from ezthrottle_provider.outbound.jobs.job import Job
 from ezthrottle_provider.outbound.jobs.states import FinishedJob, PendingJob, RetryLater
 from ezthrottle_provider.outbound.jobs.stores.interface import Store, settle
 from ezthrottle_provider.outbound.jobs.workflows import WorkflowRules
-from ezthrottle_provider.outbound.rules.job import Job
 from ezthrottle_provider.outbound.rules.ratelimit.pauses import Resumption
 
 from .events import Events

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Final, cast
 
 from ezthrottle_provider.errors import StoreError
 from ezthrottle_provider.outbound.http.models import Request, Transport
+from ezthrottle_provider.outbound.jobs.job import Job
 from ezthrottle_provider.outbound.jobs.results import DestinationStatus
 from ezthrottle_provider.outbound.jobs.states import (
     CANCELLED,
@@ -34,7 +35,6 @@ from ezthrottle_provider.outbound.jobs.stores.sqlite.store import SQLiteStore
 from ezthrottle_provider.outbound.jobs.waits import KeyTimes, Wait
 from ezthrottle_provider.outbound.jobs.webhooks.endpoints import Receivers
 from ezthrottle_provider.outbound.jobs.webhooks.secrets import WebhookSecrets
-from ezthrottle_provider.outbound.rules.job import Job
 from ezthrottle_provider.outbound.rules.ratelimit.pauses import Resumption
 from ezthrottle_provider.outbound.rules.settings import Settings
 

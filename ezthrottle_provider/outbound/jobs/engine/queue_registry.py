@@ -14,7 +14,7 @@ from typing import Final
 
 from ezthrottle_provider.outbound.jobs.results import DestinationStatus
 from ezthrottle_provider.outbound.jobs.stores.rows import DELIVERIES, QueueName, StoredQueue
-from ezthrottle_provider.outbound.rules.job import TENANT_SEPARATOR
+from ezthrottle_provider.outbound.rules.call import TENANT_SEPARATOR
 from ezthrottle_provider.outbound.rules.ratelimit.limiter import RateLimiter
 from ezthrottle_provider.outbound.rules.retry.failover import RouteHealth
 from ezthrottle_provider.outbound.rules.settings import Settings

@@ -25,6 +25,7 @@ from typing import Any, Final
 import msgspec
 
 from ezthrottle_provider.errors import StoreError
+from ezthrottle_provider.outbound.jobs.job import CORRUPT, KEY_MISSING, Job
 from ezthrottle_provider.outbound.jobs.states import (
     NO_MARK,
     OUTAGE,
@@ -52,7 +53,6 @@ from ezthrottle_provider.outbound.jobs.stores.redis.encoding import (
 )
 from ezthrottle_provider.outbound.jobs.stores.redis.shard import Shard
 from ezthrottle_provider.outbound.jobs.stores.redis.store import RedisStore
-from ezthrottle_provider.outbound.rules.job import CORRUPT, KEY_MISSING, Job
 from ezthrottle_provider.outbound.rules.ratelimit.cooldowns import Cooldowns
 from ezthrottle_provider.outbound.rules.ratelimit.pauses import Resumption
 from ezthrottle_provider.outbound.rules.retry.failover import RouteHealth

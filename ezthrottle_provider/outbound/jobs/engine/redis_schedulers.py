@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import Any, Final
 
+from ezthrottle_provider.outbound.jobs.job import CORRUPT, KEY_MISSING, Job
 from ezthrottle_provider.outbound.jobs.stores.redis.encoding import (
     SCHEDULER_SIZE,
     SUBMITTER_CONFIG,
@@ -24,7 +25,6 @@ from ezthrottle_provider.outbound.jobs.stores.redis.encoding import (
 )
 from ezthrottle_provider.outbound.jobs.stores.redis.shard import Shard
 from ezthrottle_provider.outbound.jobs.stores.rows import DELIVERIES
-from ezthrottle_provider.outbound.rules.job import CORRUPT, KEY_MISSING, Job
 from ezthrottle_provider.outbound.rules.ratelimit.cooldowns import WHOLE_KEY
 from ezthrottle_provider.outbound.rules.ratelimit.limiter import RateLimiter
 

@@ -22,10 +22,10 @@ from typing import Final
 
 from ezthrottle_provider.errors import StoreError
 from ezthrottle_provider.outbound.http.models import TooLateError
+from ezthrottle_provider.outbound.jobs.job import KEY_MISSING, Job
 from ezthrottle_provider.outbound.jobs.states import OUTAGE, FinishedJob, JobOutcome, Lane, PendingJob, RetryLater
 from ezthrottle_provider.outbound.jobs.stores.rows import StoredQueue
 from ezthrottle_provider.outbound.jobs.stores.sqlite.store import SQLiteStore
-from ezthrottle_provider.outbound.rules.job import KEY_MISSING, Job
 from ezthrottle_provider.outbound.rules.settings import Settings
 
 from .dispatcher import Dispatcher, EngineHooks

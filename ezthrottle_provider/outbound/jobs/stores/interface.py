@@ -12,10 +12,10 @@ from concurrent.futures import Future
 from typing import Any, Final, Protocol
 
 from ezthrottle_provider.errors import JobError, StoreError
+from ezthrottle_provider.outbound.jobs.job import Job
 from ezthrottle_provider.outbound.jobs.states import Accepted, JobLink, JobOutcome, JobRecord, PendingJob, Status, Usage
 from ezthrottle_provider.outbound.jobs.waits import KeyTimes
 from ezthrottle_provider.outbound.jobs.workflows import WorkflowRules
-from ezthrottle_provider.outbound.rules.job import Job
 
 # A large batch sleeps between its pages. A thread that only yields keeps the GIL from others for up to a second.
 PAGE_PAUSE_S: Final = 0.005

@@ -10,9 +10,9 @@ from struct import iter_unpack
 from typing import Final, NamedTuple
 
 from ezthrottle_provider.outbound.http.urls import origin_of
+from ezthrottle_provider.outbound.jobs.job import Job
 from ezthrottle_provider.outbound.jobs.states import MIN_DUE_TIME, JobLink
 from ezthrottle_provider.outbound.jobs.workflows import LinkedJob
-from ezthrottle_provider.outbound.rules.job import Job
 
 from .encryption import JobCodec
 

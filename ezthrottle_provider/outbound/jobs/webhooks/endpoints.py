@@ -17,10 +17,10 @@ from typing import Final, NamedTuple
 import msgspec
 
 from ezthrottle_provider.outbound.jobs.deliveries import new_credentials
+from ezthrottle_provider.outbound.jobs.job import Job
 from ezthrottle_provider.outbound.jobs.results import ReceiverState, ReceiverStatus
 from ezthrottle_provider.outbound.jobs.states import PendingJob
 from ezthrottle_provider.outbound.jobs.stores.interface import Store
-from ezthrottle_provider.outbound.rules.job import Job
 
 # These two are the keys of values in the store.
 _GONE: Final = "gone-receivers"

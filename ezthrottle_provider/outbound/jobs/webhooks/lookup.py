@@ -10,9 +10,9 @@ from collections.abc import Mapping
 
 from ezthrottle_provider.errors import JobError
 from ezthrottle_provider.outbound.jobs.deliveries import check_listing, parse_receiver, receiver_id_in
+from ezthrottle_provider.outbound.jobs.job import Job
 from ezthrottle_provider.outbound.jobs.states import JobRecord, Status
 from ezthrottle_provider.outbound.jobs.stores.interface import Store
-from ezthrottle_provider.outbound.rules.job import Job
 
 
 def find_receiver(store: Store, raw: object, tenant: str) -> Job:

@@ -19,7 +19,7 @@ from urllib.parse import SplitResult, parse_qsl, unquote, urlencode, urlsplit
 import msgspec
 
 from ezthrottle_provider.outbound.http.urls import origin_of
-from ezthrottle_provider.outbound.rules.job import Job
+from ezthrottle_provider.outbound.rules.call import Call
 
 from .cooldowns import ACCOUNT, ROUTE, Scopes
 from .key_headers import guess_key
@@ -56,9 +56,9 @@ class KeyRule(NamedTuple):
     guesses: bool = True  # a header may hold the key if its name says so (``key_headers.py``)
     follows_user: bool = False  # a user's limit is the same with every key
 
-    def is_users_limit(self, job: Job) -> bool:
-        """Return whether the limit belongs to the job's user. Without a user, only the key tells accounts apart."""
-        return self.follows_user and bool(job.user_id)
+    def is_users_limit(self, call: Call) -> bool:
+        """Return whether the limit belongs to the call's user. Without a user, only the key tells accounts apart."""
+        return self.follows_user and bool(call.user_id)
 
 
 DEFAULT_RULE: Final = KeyRule()
@@ -209,16 +209,16 @@ _MAX_DEPTH: Final = 3
 _MAX_FIELDS: Final = 50  # fields on each level
 
 
-def scopes_of(job: Job, rule: KeyRule = DEFAULT_RULE) -> Scopes:
+def scopes_of(call: Call, rule: KeyRule = DEFAULT_RULE) -> Scopes:
     """Return a request's scopes, as hashes. These are keyed with the API key, unless the limit is the user's."""
-    key = find_api_key(job.headers, job.url, rule=rule)
-    if key and rule.is_users_limit(job):
-        job = _without_credential(job, key)
+    key = find_api_key(call.headers, call.url, rule=rule)
+    if key and rule.is_users_limit(call):
+        call = _without_credential(call, key)
         key = ""
 
-    url = urlsplit(job.url)
-    fields = [*parse_qsl(url.query)[:_MAX_FIELDS], *_body_fields(job.body[: _MAX_BODY_BYTES + 1])]
-    candidates = [(name.lower(), value) for name, value in (*job.headers, *fields)]
+    url = urlsplit(call.url)
+    fields = [*parse_qsl(url.query)[:_MAX_FIELDS], *_body_fields(call.body[: _MAX_BODY_BYTES + 1])]
+    candidates = [(name.lower(), value) for name, value in (*call.headers, *fields)]
     path = unquote(url.path)
     owner = _OWNER_PATH.match(path)
     recipients = [*filter(_is_recipient, fields), *_PATH_RECIPIENT.findall(path)]
@@ -237,7 +237,7 @@ def scopes_of(job: Job, rule: KeyRule = DEFAULT_RULE) -> Scopes:
         parts |= {"p": numbered[0] if numbered else "", "u": f"{path or '/'}?{url.query}"}
 
     segments = ["*" if _ID.fullmatch(segment) else segment for segment in path.split("/")]
-    parts = {ROUTE: [job.method, *segments], **parts}
+    parts = {ROUTE: [call.method, *segments], **parts}
 
     secret = hashlib.blake2b(key.encode()).digest()
     return tuple(
@@ -254,28 +254,28 @@ def _bytes_of(part: object) -> bytes:
         return ascii(part).encode()
 
 
-def _without_credential(job: Job, key: str) -> Job:
+def _without_credential(call: Call, key: str) -> Call:
     """Return the request as it is with any key."""
-    url = urlsplit(job.url)
+    url = urlsplit(call.url)
     query = [(name, value) for name, value in parse_qsl(url.query, keep_blank_values=True) if value != key]
     url = url._replace(path=_without_key(url.path, key), query=urlencode(query))
-    headers = tuple((name, value) for name, value in job.headers if value != key)
-    return msgspec.structs.replace(job, url=url.geturl(), headers=headers)
+    headers = tuple((name, value) for name, value in call.headers if value != key)
+    return msgspec.structs.replace(call, url=url.geturl(), headers=headers)
 
 
-def accounts_of(job: Job, rule: KeyRule) -> Scopes:
+def accounts_of(call: Call, rule: KeyRule) -> Scopes:
     """Return the scopes that a 429 for the whole account stops: the key's, which users may share, and the user's."""
-    of_key = account_of(job, rule)
-    if not rule.is_users_limit(job):
+    of_key = account_of(call, rule)
+    if not rule.is_users_limit(call):
         return (of_key,)
-    of_user = ACCOUNT + hashlib.blake2b(f"{job.origin} {job.account}".encode(), digest_size=12).hexdigest()
+    of_user = ACCOUNT + hashlib.blake2b(f"{call.origin} {call.account}".encode(), digest_size=12).hexdigest()
     return (of_key, of_user)
 
 
-def account_of(job: Job, rule: KeyRule = DEFAULT_RULE) -> str:
-    """Return the scope of all requests with a job's API key to its origin, however their limits are split."""
-    secret = hashlib.blake2b(find_api_key(job.headers, job.url, rule=rule).encode()).digest()
-    return ACCOUNT + hashlib.blake2b(job.origin.encode(), key=secret, digest_size=12).hexdigest()
+def account_of(call: Call, rule: KeyRule = DEFAULT_RULE) -> str:
+    """Return the scope of all requests with a call's API key to its origin, however their limits are split."""
+    secret = hashlib.blake2b(find_api_key(call.headers, call.url, rule=rule).encode()).digest()
+    return ACCOUNT + hashlib.blake2b(call.origin.encode(), key=secret, digest_size=12).hexdigest()
 
 
 def _is_recipient(field: tuple[str, str]) -> bool:

@@ -9,7 +9,7 @@ from math import inf
 from typing import Final
 from urllib.parse import parse_qsl, urlsplit
 
-from ezthrottle_provider.outbound.rules.job import Job
+from ezthrottle_provider.outbound.rules.call import Call
 
 from .headers import parse_number
 
@@ -21,12 +21,12 @@ _MARGIN: Final = 0.2
 _MAX_MARGIN_S: Final = 1.0
 
 
-def signature_lasts_s(job: Job) -> float:
+def signature_lasts_s(call: Call) -> float:
     """Return for how long a request may still be sent; infinity unless its signature is known to expire."""
-    if all(name.lower() != _KEY_HEADER for name, _ in job.headers):
+    if all(name.lower() != _KEY_HEADER for name, _ in call.headers):
         return inf
 
-    fields = dict(parse_qsl(f"{job.body.decode('latin-1')}&{urlsplit(job.url).query}"))
+    fields = dict(parse_qsl(f"{call.body.decode('latin-1')}&{urlsplit(call.url).query}"))
     if not fields.keys() >= {"signature", "timestamp"}:
         return inf
     window_s = (parse_number(fields.get("recvWindow", "")) or _DEFAULT_WINDOW_MS) / 1000

@@ -27,7 +27,7 @@ from ezthrottle_provider.config.apis import ApiEntry, RateLimitResponse, RateLim
 from ezthrottle_provider.headers import PROBLEM_TYPE
 from ezthrottle_provider.instrumentation import describe_error
 from ezthrottle_provider.outbound.http.urls import origin_of
-from ezthrottle_provider.outbound.rules.job import Job
+from ezthrottle_provider.outbound.rules.call import Call
 from ezthrottle_provider.outbound.rules.ratelimit.budgets import Cost
 from ezthrottle_provider.outbound.rules.ratelimit.cooldowns import Cooldowns, route_in
 from ezthrottle_provider.outbound.rules.ratelimit.headers import parse_rate_limit_headers, seconds_until
@@ -162,9 +162,9 @@ def _error_in_success(status: int, body: bytes, api: ApiEntry) -> ErrorBody | No
     return None
 
 
-def body_bytes_needed(api: ApiEntry, job: Job) -> int:
+def body_bytes_needed(api: ApiEntry, call: Call) -> int:
     """Return how much of a successful response's body an API's profile needs, even if it begins like a result."""
-    if api.query_cost and is_in_part(api, job.method, job.url):
+    if api.query_cost and is_in_part(api, call.method, call.url):
         return _MAX_QUERY_RESULT_BYTES
     return _MAX_SEARCHED_BYTES if any(pattern.body for pattern in api.refusals) else 0
 
@@ -407,7 +407,7 @@ def _field_texts(error: dict[str, Any], names: tuple[str, ...]) -> list[str]:
 class ResponseAnalysis(NamedTuple):
     """The classification of a response, and the limits that it announces."""
 
-    job: Job
+    call: Call
     status: int
     classification: Classification
     info: RateLimitInfo
@@ -420,40 +420,40 @@ class ResponseAnalysis(NamedTuple):
         wait_s = self.info.wait_s
         cooldowns.record_response(now, took_s, self.info, is_success=self.status < 400 and not limited)
         if self.info.route_wait_s:
-            cooldowns.cool_down_key(now, self.info.route_wait_s, route_in(scopes_of(self.job, self.key_rule)))
+            cooldowns.cool_down_key(now, self.info.route_wait_s, route_in(scopes_of(self.call, self.key_rule)))
 
         if limited:
-            scopes = scopes_of(self.job, self.key_rule)
+            scopes = scopes_of(self.call, self.key_rule)
             cooldowns.record_rate_limited(now, scopes, scope, took_s=took_s, retry_after_s=wait_s, backoff_s=backoff_s)
             if scope == "account":
-                for account in accounts_of(self.job, self.key_rule):
+                for account in accounts_of(self.call, self.key_rule):
                     cooldowns.cool_down_key(now, wait_s or backoff_s, account)
             return
 
         if cooldowns.deadlines and self.classification.served == "yes" and self.status < 500:
-            cooldowns.record_served(now, scopes_of(self.job, self.key_rule), took_s=took_s)
+            cooldowns.record_served(now, scopes_of(self.call, self.key_rule), took_s=took_s)
         if wait_s is not None:
             cooldowns.cool_down_key(now, wait_s)
 
 
-def _with_limits_of_part(info: RateLimitInfo, api: ApiEntry, job: Job, body: bytes) -> RateLimitInfo:
+def _with_limits_of_part(info: RateLimitInfo, api: ApiEntry, call: Call, body: bytes) -> RateLimitInfo:
     """Add the limits that no header states, if the request was for one of an API's ``parts``."""
-    if api.query_cost and is_in_part(api, job.method, job.url):
+    if api.query_cost and is_in_part(api, call.method, call.url):
         info = with_query_cost(info, body)
-    if api.part_rps and info.rps is None and is_in_part(api, job.method, job.url):
+    if api.part_rps and info.rps is None and is_in_part(api, call.method, call.url):
         info = replace(info, rps=api.part_rps, is_exact=True)
     return info
 
 
-def _is_shed_by_receiver(job: Job, status: int, classification: Classification) -> bool:
+def _is_shed_by_receiver(call: Call, status: int, classification: Classification) -> bool:
     """Return whether a webhook's receiver sheds load. Whether it has served the event remains unknown."""
-    return bool(job.delivers) and status == HTTPStatus.SERVICE_UNAVAILABLE and classification == _UNKNOWN
+    return bool(call.delivers) and status == HTTPStatus.SERVICE_UNAVAILABLE and classification == _UNKNOWN
 
 
-def _scope_of(job: Job, classification: Classification, info: RateLimitInfo, body: bytes) -> Scope:
+def _scope_of(call: Call, classification: Classification, info: RateLimitInfo, body: bytes) -> Scope:
     """Return what a rate-limited response is about. An app behind this package's middleware has 429s of its own too."""
     # The receiver of a webhook has one limit.
-    if job.delivers:
+    if call.delivers:
         return "key"
     if info.scope in _STATED_SCOPES:
         return _STATED_SCOPES[info.scope]
@@ -463,7 +463,7 @@ def _scope_of(job: Job, classification: Classification, info: RateLimitInfo, bod
 
 
 def analyse_response(
-    job: Job,
+    call: Call,
     status: int,
     headers: Sequence[tuple[str, str]],
     body: bytes,
@@ -478,18 +478,18 @@ def analyse_response(
 ) -> ResponseAnalysis:
     """Analyse a response; see ``classify_response``. ``now``: seconds since the epoch. ``cost``: as estimated."""
     classification = classify_response(
-        status, headers, body, keyed=keyed, repeated=repeated, judge=judge, url=job.url, apis=apis
+        status, headers, body, keyed=keyed, repeated=repeated, judge=judge, url=call.url, apis=apis
     )
 
-    if _is_shed_by_receiver(job, status, classification):
+    if _is_shed_by_receiver(call, status, classification):
         classification = replace(classification, limited=True)
 
     # Some APIs rate-limit with a 200, whose Retry-After would otherwise be ignored.
     as_status = HTTPStatus.TOO_MANY_REQUESTS if classification.limited else status
-    api = apis.for_origin(job.origin)
+    api = apis.for_origin(call.origin)
     info = parse_rate_limit_headers(headers, now=now, status=as_status, daily=api.daily)
     if api.parts:
-        info = _with_limits_of_part(info, api, job, body)
+        info = _with_limits_of_part(info, api, call, body)
 
     if classification.limited and cost and any(remaining.is_too_small(cost) for remaining in info.budgets):
         classification = TOO_LARGE
@@ -498,5 +498,5 @@ def analyse_response(
     elif classification.limited:
         stated_s = classification.wait_s if classification.overrides_headers or info.wait_s is None else info.wait_s
         info = replace(info, wait_s=stated_s or info.route_wait_s or classification.default_wait_s)
-        classification = replace(classification, scope=_scope_of(job, classification, info, body))
-    return ResponseAnalysis(job, status, classification, info, key_rule)
+        classification = replace(classification, scope=_scope_of(call, classification, info, body))
+    return ResponseAnalysis(call, status, classification, info, key_rule)

@@ -11,7 +11,7 @@ from inspect import iscoroutinefunction
 from typing import Any, Final
 
 from ezthrottle_provider.outbound.http.models import Failure
-from ezthrottle_provider.outbound.rules.job import Job
+from ezthrottle_provider.outbound.rules.call import Call
 from ezthrottle_provider.outbound.rules.ratelimit.limiter import RateLimitInfo
 
 from .budget import RetryBudget
@@ -87,7 +87,13 @@ class Retries:
         self._rate_limited_count = 0
 
     def next_delay_s(
-        self, job: Job, result: Classification | Failure, info: RateLimitInfo, status: int = 0, *, is_owed: bool = False
+        self,
+        call: Call,
+        result: Classification | Failure,
+        info: RateLimitInfo,
+        status: int = 0,
+        *,
+        is_owed: bool = False,
     ) -> float | None:
         """Count an attempt. Return the seconds to wait before the next one, or None if there is no retry.
 
@@ -106,7 +112,7 @@ class Retries:
 
         now_ms = int(time.time() * 1000)
         decision = decide_retry(
-            job,
+            call,
             result,
             status=status,
             attempts=self.attempts - self._rate_limited_count,

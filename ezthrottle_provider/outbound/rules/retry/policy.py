@@ -18,7 +18,7 @@ from math import inf
 from typing import Final
 
 from ezthrottle_provider.outbound.http.models import Failure
-from ezthrottle_provider.outbound.rules.job import DEFAULT_RETRY_PERIOD_MS, UNLIMITED_RETRIES, Job
+from ezthrottle_provider.outbound.rules.call import DEFAULT_RETRY_PERIOD_MS, UNLIMITED_RETRIES, Call
 
 from .classify import Classification
 
@@ -59,7 +59,7 @@ class RetryDecision:
 
 
 def decide_retry(
-    job: Job,
+    call: Call,
     result: Classification | Failure,
     *,
     status: int = 0,
@@ -72,7 +72,7 @@ def decide_retry(
     schedule_s: Sequence[float] = (),
     jitter: float | None = None,
 ) -> RetryDecision:
-    """Decide whether and when to retry a job, from its classified response or its failure.
+    """Decide whether and when to retry a call, from its classified response or its failure.
 
     * ``status``, ``wait_s``: the response's status (0 after a failure), and the wait that it asked for.
     * ``attempts``: those so far, with this one. Rerouted attempts do not count, and rate-limited ones count only if
@@ -82,7 +82,7 @@ def decide_retry(
     * ``schedule_s``: when to retry a delivery, counted from its first attempt.
     * ``jitter``: from 0 to 1, and random by default.
     """
-    if (final_reason := _final_reason(job, result, status)) is not None:
+    if (final_reason := _final_reason(call, result, status)) is not None:
         return RetryDecision(reason=final_reason)
 
     if isinstance(result, Failure):
@@ -98,13 +98,13 @@ def decide_retry(
 
     if jitter is None:
         jitter = random.random()  # noqa: S311
-    if job.delivers:
+    if call.delivers:
         age_s = (now_ms - first_attempt_ms) / 1000
         return _next_delivery(schedule_s, now_ms, age_s, wait_s, jitter, limited=limited)
-    if maybe_served and not _may_repeat(job, status, idempotent=idempotent):
+    if maybe_served and not _may_repeat(call, status, idempotent=idempotent):
         return RetryDecision(reason=UNKNOWN)
 
-    max_retries = job.retry_policy.max_retries
+    max_retries = call.retry_policy.max_retries
     is_unlimited = max_retries == UNLIMITED_RETRIES
     if max_retries is None:
         max_retries = _DEFAULT_MAX_RETRIES
@@ -117,44 +117,44 @@ def decide_retry(
         wait_s = _backoff_s(failures, jitter)
     due = now_ms + int(1000 * wait_s)
     default_deadline = first_attempt_ms + DEFAULT_RETRY_PERIOD_MS if is_unlimited else inf
-    deadline = default_deadline if job.execute_before is None else job.execute_before
+    deadline = default_deadline if call.execute_before is None else call.execute_before
     if due >= deadline:
         return RetryDecision(reason=EXPIRED)
     return RetryDecision(due=due, outage=is_outage)
 
 
-def may_reroute(job: Job, result: int | Failure, *, reroutes: int, idempotent: bool = False) -> bool:
-    """Return whether a job, rerouted ``reroutes`` times so far, may try another route after this status or failure."""
-    policy = job.retry_policy
+def may_reroute(call: Call, result: int | Failure, *, reroutes: int, idempotent: bool = False) -> bool:
+    """Return whether a call, rerouted ``reroutes`` times so far, may try another route after this status or failure."""
+    policy = call.retry_policy
     if reroutes >= policy.max_reroutes:
         return False
 
     if isinstance(result, int):
         if policy.reroute_codes:
             return result in policy.reroute_codes
-        return result >= 500 and (job.repeatable or idempotent)
+        return result >= 500 and (call.repeatable or idempotent)
     if result.final:
         return False
-    return not result.maybe_sent or job.repeatable or idempotent
+    return not result.maybe_sent or call.repeatable or idempotent
 
 
-def _may_repeat(job: Job, status: int, *, idempotent: bool) -> bool:
+def _may_repeat(call: Call, status: int, *, idempotent: bool) -> bool:
     """Return whether a request that may have been served is sent again. Naming a status is consent to that."""
-    return job.repeatable or idempotent or status in job.retry_policy.retry_codes
+    return call.repeatable or idempotent or status in call.retry_policy.retry_codes
 
 
-def _final_reason(job: Job, result: Classification | Failure, status: int) -> str | None:
+def _final_reason(call: Call, result: Classification | Failure, status: int) -> str | None:
     """Return None if a result is retryable, else the failure reason: empty if the response is the outcome."""
     if isinstance(result, Failure):
-        if job.delivers and result.reason in _BAD_RESPONSES:
+        if call.delivers and result.reason in _BAD_RESPONSES:
             return None
         return result.reason if result.final else None
     # The request is larger than an entire limit of the API.
     if result.scope == "size":
         return OVER_BUDGET
 
-    if not job.delivers:
-        codes = job.retry_policy.retry_codes
+    if not call.delivers:
+        codes = call.retry_policy.retry_codes
         is_retryable = status in codes if codes else result.retryable
     elif status == _GONE:
         return RECEIVER_GONE

@@ -12,9 +12,9 @@ from urllib.parse import urlsplit
 import pytest
 
 from ezthrottle_provider.outbound.client import EZThrottle
+from ezthrottle_provider.outbound.jobs.job import Job
 from ezthrottle_provider.outbound.jobs.states import Lane
 from ezthrottle_provider.outbound.jobs.stores.sqlite.store import SQLiteStore
-from ezthrottle_provider.outbound.rules.job import Job
 from testsupport.outbound.crashes import Calls, crash, stored_numbers
 from testsupport.outbound.fake_api import API, respond_by_path
 from testsupport.outbound.killed_engine import workflow

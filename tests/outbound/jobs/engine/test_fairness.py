@@ -12,9 +12,9 @@ import pytest
 from ezthrottle_provider.config.outbound import load_outbound
 from ezthrottle_provider.outbound.jobs.engine.key_scheduler import JobQueue
 from ezthrottle_provider.outbound.jobs.engine.queue_registry import QueueRegistry
+from ezthrottle_provider.outbound.jobs.job import Job
 from ezthrottle_provider.outbound.jobs.states import RATE_LIMITED, PendingJob
 from ezthrottle_provider.outbound.jobs.stores.rows import QueueName, StoredQueue
-from ezthrottle_provider.outbound.rules.job import Job
 from ezthrottle_provider.outbound.rules.settings import Settings
 
 RPS = 10.0

@@ -14,9 +14,9 @@ import pytest
 from ezthrottle_provider.config.outbound import load_outbound
 from ezthrottle_provider.outbound.jobs.engine.key_scheduler import JobQueue
 from ezthrottle_provider.outbound.jobs.engine.queue_registry import QueueRegistry
+from ezthrottle_provider.outbound.jobs.job import Job
 from ezthrottle_provider.outbound.jobs.states import PendingJob
 from ezthrottle_provider.outbound.jobs.stores.rows import QueueName, StoredQueue
-from ezthrottle_provider.outbound.rules.job import Job
 from ezthrottle_provider.outbound.rules.ratelimit.limiter import RateLimitInfo
 from ezthrottle_provider.outbound.rules.settings import Settings
 

@@ -22,13 +22,13 @@ from ezthrottle_provider.outbound.client import EZThrottle
 from ezthrottle_provider.outbound.http.models import TooLateError
 from ezthrottle_provider.outbound.jobs.engine.redis_dispatcher import RedisDispatcher
 from ezthrottle_provider.outbound.jobs.engine.redis_leases import JobLease
+from ezthrottle_provider.outbound.jobs.job import Job
 from ezthrottle_provider.outbound.jobs.stores.interface import OnDone
 from ezthrottle_provider.outbound.jobs.stores.redis.encoding import KEYS, AssignedJob
 from ezthrottle_provider.outbound.jobs.stores.redis.scripts import BATCH
 from ezthrottle_provider.outbound.jobs.stores.redis.sender import Command
 from ezthrottle_provider.outbound.jobs.stores.redis.shard import Shard
 from ezthrottle_provider.outbound.jobs.stores.redis.workflows import run_transaction
-from ezthrottle_provider.outbound.rules.job import Job
 from tests.outbound.jobs.engine.redis_helpers import AUTH_HEADERS, shard_of
 from testsupport.helpers import until
 from testsupport.outbound.fake_api import API, Gcra, respond_by_path, respond_when

@@ -8,10 +8,10 @@ import pytest
 
 from ezthrottle_provider.outbound.client import EZThrottle
 from ezthrottle_provider.outbound.http.urls import redact_url
+from ezthrottle_provider.outbound.jobs.job import Job, Webhook
 from ezthrottle_provider.outbound.jobs.states import FinishedJob, JobOutcome, Lane
 from ezthrottle_provider.outbound.jobs.stores.interface import settle
 from ezthrottle_provider.outbound.jobs.stores.sqlite.store import SQLiteStore
-from ezthrottle_provider.outbound.rules.job import Job, Webhook
 from testsupport.outbound.fixtures import stores
 
 LATER = 4_000_000_000_000

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
+from ezthrottle_provider.outbound.jobs.job import Job, Trigger
 from ezthrottle_provider.outbound.jobs.states import FinishedJob, JobOutcome, PendingJob, RetryLater
 from ezthrottle_provider.outbound.jobs.stores.sqlite.store import SQLiteStore
-from ezthrottle_provider.outbound.rules.job import Job, Trigger
 
 State = dict[str, str]
 """By job: "" (not there), "todo", "waits" (for its fallback), or its outcome."""

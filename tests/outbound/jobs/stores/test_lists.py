@@ -11,7 +11,7 @@ import pytest
 from aiohttp import web
 
 from ezthrottle_provider import EZThrottle
-from ezthrottle_provider.outbound.rules.job import Job
+from ezthrottle_provider.outbound.jobs.job import Job
 from testsupport.outbound.fake_api import API
 from testsupport.outbound.fixtures import Clients
 

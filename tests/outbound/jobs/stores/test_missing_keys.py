@@ -11,9 +11,9 @@ import pytest
 from ezthrottle_provider.errors import StoreError
 from ezthrottle_provider.outbound.client import EZThrottle
 from ezthrottle_provider.outbound.jobs.engine.outages import UndecryptableJobs
+from ezthrottle_provider.outbound.jobs.job import KEY_MISSING
 from ezthrottle_provider.outbound.jobs.states import MAYBE_SENT, RATE_LIMITED, PendingJob
 from ezthrottle_provider.outbound.jobs.stores.encryption import DecryptionError, MissingKeyError, StoreCipher
-from ezthrottle_provider.outbound.rules.job import KEY_MISSING
 from testsupport.helpers import until
 from testsupport.outbound.fake_api import API
 from testsupport.outbound.fixtures import Clients

@@ -18,12 +18,12 @@ from redis.crc import key_slot
 
 from ezthrottle_provider.errors import AdmissionError, IdempotencyError
 from ezthrottle_provider.outbound.client import EZThrottle
+from ezthrottle_provider.outbound.jobs.job import Job
 from ezthrottle_provider.outbound.jobs.states import DUE_BLOCKED, PendingJob, RetryLater
 from ezthrottle_provider.outbound.jobs.stores.redis.encoding import KEYS, SHARDS
 from ezthrottle_provider.outbound.jobs.stores.redis.sender import Command
 from ezthrottle_provider.outbound.jobs.stores.redis.shard import Shard
 from ezthrottle_provider.outbound.jobs.stores.redis.store import RedisStore
-from ezthrottle_provider.outbound.rules.job import Job
 from testsupport.helpers import until
 from testsupport.outbound.fake_api import API, api, respond_when
 from testsupport.outbound.fixtures import Clients

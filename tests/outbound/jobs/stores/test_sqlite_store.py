@@ -17,6 +17,7 @@ import pytest
 from ezthrottle_provider.errors import AdmissionError, StoreError, StoreInUseError
 from ezthrottle_provider.outbound.client import EZThrottle
 from ezthrottle_provider.outbound.jobs.deliveries import parse_event
+from ezthrottle_provider.outbound.jobs.job import Job
 from ezthrottle_provider.outbound.jobs.states import (
     OUTAGE,
     RATE_LIMITED,
@@ -29,7 +30,6 @@ from ezthrottle_provider.outbound.jobs.states import (
 from ezthrottle_provider.outbound.jobs.stores.rows import StoredQueue
 from ezthrottle_provider.outbound.jobs.stores.sqlite.group_commit import GroupCommitter
 from ezthrottle_provider.outbound.jobs.stores.sqlite.store import SQLiteStore
-from ezthrottle_provider.outbound.rules.job import Job
 from testsupport.outbound.fake_api import API
 from testsupport.outbound.fixtures import Clients
 
@@ -133,7 +133,7 @@ def test_store_uses_wal_with_full_sync(store: SQLiteStore) -> None:
 COMMITS = 60  # well above the ten syncs that make a new file
 SUBMITTER = f"""
 import sys
-from ezthrottle_provider.outbound.rules.job import Job
+from ezthrottle_provider.outbound.jobs.job import Job
 from ezthrottle_provider.outbound.jobs.stores.sqlite.store import SQLiteStore
 store = SQLiteStore(sys.argv[1])
 store._file.writer.execute("PRAGMA synchronous = " + sys.argv[2])

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from ezthrottle_provider.outbound.jobs.job import Job
 from ezthrottle_provider.outbound.jobs.states import (
     DUE_BLOCKED,
     DUE_ON_HOLD,
@@ -31,7 +32,6 @@ from ezthrottle_provider.outbound.jobs.stores.redis.shard import Shard
 from ezthrottle_provider.outbound.jobs.stores.redis.store import RedisStore
 from ezthrottle_provider.outbound.jobs.stores.sqlite.backup import back_up
 from ezthrottle_provider.outbound.jobs.stores.sqlite.store import SQLiteStore
-from ezthrottle_provider.outbound.rules.job import Job
 from testsupport.outbound.fixtures import Clients, stores
 
 # Any unfinished job can finish: by its own outcome, a cancellation or a linked job. A webhook job also finishes early

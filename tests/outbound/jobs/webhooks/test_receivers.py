@@ -16,8 +16,8 @@ from starlette.testclient import TestClient
 
 from ezthrottle_provider.errors import SignatureError
 from ezthrottle_provider.outbound.jobs.deliveries import build_deliveries
+from ezthrottle_provider.outbound.jobs.job import Job, Webhook
 from ezthrottle_provider.outbound.jobs.states import JobOutcome, PendingJob
-from ezthrottle_provider.outbound.rules.job import Job, Webhook
 from ezthrottle_provider.outbound.webhooks.signatures import Delivery, receive, sign
 from testsupport.frameworks import django_project  # noqa: F401 - configures Django
 

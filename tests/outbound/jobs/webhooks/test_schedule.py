@@ -17,8 +17,9 @@ from ezthrottle_provider.errors import ConfigError
 from ezthrottle_provider.outbound.http.models import Failure
 from ezthrottle_provider.outbound.jobs.deliveries import build_delivery
 from ezthrottle_provider.outbound.jobs.engine.sending.result_handler import ResultHandler
+from ezthrottle_provider.outbound.jobs.job import Job
 from ezthrottle_provider.outbound.jobs.states import OUTAGE, RetryLater
-from ezthrottle_provider.outbound.rules.job import UNLIMITED_RETRIES, Job, RetryPolicy
+from ezthrottle_provider.outbound.rules.call import UNLIMITED_RETRIES, RetryPolicy
 from ezthrottle_provider.outbound.rules.ratelimit.known_apis import known_apis
 from ezthrottle_provider.outbound.rules.retry.classify import analyse_response, classify_response
 from ezthrottle_provider.outbound.rules.retry.policy import RetryDecision, decide_retry

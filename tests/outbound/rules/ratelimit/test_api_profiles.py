@@ -15,7 +15,7 @@ from aiohttp import web
 
 from ezthrottle_provider.config.outbound import load_outbound
 from ezthrottle_provider.httpx import EZThrottleTransport
-from ezthrottle_provider.outbound.rules.job import Job
+from ezthrottle_provider.outbound.jobs.job import Job
 from ezthrottle_provider.outbound.rules.ratelimit.known_apis import known_apis
 from ezthrottle_provider.outbound.rules.ratelimit.limiter import RateLimitInfo
 from ezthrottle_provider.outbound.rules.ratelimit.llm_tokens import Estimator

@@ -8,7 +8,7 @@ import pytest
 
 from ezthrottle_provider.config.outbound import load_outbound
 from ezthrottle_provider.errors import ConfigError
-from ezthrottle_provider.outbound.rules.job import Job
+from ezthrottle_provider.outbound.jobs.job import Job
 from ezthrottle_provider.outbound.rules.ratelimit.known_apis import known_apis, known_rows
 from ezthrottle_provider.outbound.rules.ratelimit.limiter import RateLimiter, RateSettings
 from ezthrottle_provider.outbound.rules.ratelimit.scopes import rate_limit_key

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ezthrottle_provider.outbound.rules.job import Job
+from ezthrottle_provider.outbound.jobs.job import Job
 from ezthrottle_provider.outbound.rules.ratelimit.cooldowns import Cooldowns
 from ezthrottle_provider.outbound.rules.ratelimit.limiter import RateLimiter, RateSettings
 from ezthrottle_provider.outbound.rules.ratelimit.scopes import scopes_of

@@ -13,7 +13,7 @@ from aiohttp import web
 from ezthrottle_provider.config.outbound import DestinationEntry, OutboundConfig
 from ezthrottle_provider.errors import ConfigError
 from ezthrottle_provider.httpx import EZThrottleTransport
-from ezthrottle_provider.outbound.rules.job import Job
+from ezthrottle_provider.outbound.jobs.job import Job
 from ezthrottle_provider.outbound.rules.ratelimit.scopes import KeyRule, accounts_of, find_api_key, scopes_of
 from ezthrottle_provider.outbound.rules.settings import Settings
 from ezthrottle_provider.requests import EZThrottleAdapter

@@ -17,7 +17,7 @@ from ezthrottle_provider import EZThrottle, Throttle
 from ezthrottle_provider.errors import OverBudgetError
 from ezthrottle_provider.httpx import AsyncEZThrottleTransport, EZThrottleTransport
 from ezthrottle_provider.outbound.client_mode import adapters
-from ezthrottle_provider.outbound.rules.job import Job
+from ezthrottle_provider.outbound.jobs.job import Job
 from ezthrottle_provider.requests import EZThrottleAdapter
 from testsupport.helpers import until
 from testsupport.outbound.fake_api import API, api

@@ -9,8 +9,9 @@ from typing import Any
 import pytest
 
 from ezthrottle_provider.outbound.http.models import Failure
+from ezthrottle_provider.outbound.jobs.job import Job
 from ezthrottle_provider.outbound.jobs.stores.redis.sender import StoreClock
-from ezthrottle_provider.outbound.rules.job import Job, RetryPolicy
+from ezthrottle_provider.outbound.rules.call import RetryPolicy
 from ezthrottle_provider.outbound.rules.ratelimit.budgets import Remaining
 from ezthrottle_provider.outbound.rules.ratelimit.cooldowns import Cooldowns
 from ezthrottle_provider.outbound.rules.ratelimit.headers import parse_rate_limit_headers

@@ -23,7 +23,7 @@ from ezthrottle_provider.outbound.http.models import Failure, RawResponse, Reque
 from ezthrottle_provider.outbound.http.urls import origin_of
 from ezthrottle_provider.outbound.jobs.engine.dispatcher import Dispatcher, JobHandle
 from ezthrottle_provider.outbound.jobs.engine.key_scheduler import KeyScheduler
-from ezthrottle_provider.outbound.rules.job import Job
+from ezthrottle_provider.outbound.jobs.job import Job
 from ezthrottle_provider.outbound.rules.ratelimit.budgets import REQUESTS, BudgetReservation
 from ezthrottle_provider.outbound.rules.ratelimit.scopes import scopes_of
 from ezthrottle_provider.outbound.rules.retry.classify import analyse_response

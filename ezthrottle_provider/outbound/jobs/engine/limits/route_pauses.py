@@ -32,10 +32,10 @@ def concerns_only_route(scheduler: KeyScheduler, analysis: ResponseAnalysis) -> 
     classification = analysis.classification
     if len(routes) < 2 or not classification.limited or classification.scope not in ("key", "account", "unknown"):
         return False
-    if codes := analysis.job.retry_policy.reroute_codes:
+    if codes := analysis.call.retry_policy.reroute_codes:
         return analysis.status in codes or HTTPStatus.TOO_MANY_REQUESTS in codes
     has_regions = len({route.url for route in routes}) > 1
-    return has_regions and not analysis.job.delivers and (analysis.info.wait_s or 0.0) > LONG_PAUSE_S
+    return has_regions and not analysis.call.delivers and (analysis.info.wait_s or 0.0) > LONG_PAUSE_S
 
 
 def pause_route(

@@ -13,10 +13,10 @@ from typing import Final
 
 from ezthrottle_provider.errors import StoreError
 from ezthrottle_provider.outbound.jobs.engine.dispatcher import EngineHooks, apply_rule
+from ezthrottle_provider.outbound.jobs.job import Job
 from ezthrottle_provider.outbound.jobs.states import JobRecord, JobState
 from ezthrottle_provider.outbound.jobs.stores.interface import Store, pages
 from ezthrottle_provider.outbound.jobs.workflows import WorkflowRules
-from ezthrottle_provider.outbound.rules.job import Job
 from ezthrottle_provider.outbound.rules.ratelimit.pauses import is_long_pause
 
 from .saved_limits import read_pauses

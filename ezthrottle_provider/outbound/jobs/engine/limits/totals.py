@@ -19,11 +19,11 @@ from weakref import WeakValueDictionary
 
 from ezthrottle_provider.outbound.http.models import TOO_LATE, TooLateError
 from ezthrottle_provider.outbound.jobs.engine.dispatcher import Dispatcher, JobHandle
+from ezthrottle_provider.outbound.jobs.job import Job
 from ezthrottle_provider.outbound.limiter.ledgers import Ledgers, LocalLedgers, SpendingStore, total_of
 from ezthrottle_provider.outbound.limiter.permits import PREPARE_S, TotalPermit, check_cost
 from ezthrottle_provider.outbound.limiter.redis_ledgers import RedisLedgers
 from ezthrottle_provider.outbound.limiter.redis_link import redis_connector
-from ezthrottle_provider.outbound.rules.job import Job
 from ezthrottle_provider.outbound.rules.ratelimit.budgets import BudgetReservation, Cost
 from ezthrottle_provider.outbound.rules.settings import Settings
 

@@ -16,9 +16,9 @@ from typing import Final, NamedTuple
 import msgspec
 
 from ezthrottle_provider.errors import StoreError
+from ezthrottle_provider.outbound.jobs.job import Job
 from ezthrottle_provider.outbound.jobs.stores.interface import Reader, Store
 from ezthrottle_provider.outbound.jobs.waits import Wait
-from ezthrottle_provider.outbound.rules.job import Job
 
 WAITS_VALUE: Final = "waits"
 _MAX_NOTES: Final = 2_000

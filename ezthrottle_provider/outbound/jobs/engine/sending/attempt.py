@@ -21,9 +21,10 @@ from ezthrottle_provider.outbound.http.models import BeforeSend, Failure, RawRes
 from ezthrottle_provider.outbound.jobs.engine.key_scheduler import KeyScheduler
 from ezthrottle_provider.outbound.jobs.engine.limits.redirects import POSTPONED, RedirectKeeper, Redirects
 from ezthrottle_provider.outbound.jobs.engine.limits.route_pauses import routes_to_avoid
+from ezthrottle_provider.outbound.jobs.job import regions_of
 from ezthrottle_provider.outbound.jobs.states import PendingJob
 from ezthrottle_provider.outbound.jobs.webhooks.secrets import WebhookSecrets
-from ezthrottle_provider.outbound.rules.job import Pairs, regions_of
+from ezthrottle_provider.outbound.rules.call import Pairs
 from ezthrottle_provider.outbound.rules.ratelimit.limiter import RateLimiter
 from ezthrottle_provider.outbound.rules.retry.classify import parse_error_in_success
 from ezthrottle_provider.outbound.rules.retry.failover import RouteChoice, RouteHealth

@@ -22,12 +22,13 @@ from multidict import CIMultiDict, CIMultiDictProxy
 from ezthrottle_provider.errors import CredentialsRevokedError, JobError, StoreError
 from ezthrottle_provider.instrumentation import describe_error
 from ezthrottle_provider.outbound.http.models import TOO_LATE, Failure, RawResponse
+from ezthrottle_provider.outbound.jobs.job import Job
 from ezthrottle_provider.outbound.jobs.parsing import parse_receiver_headers
 from ezthrottle_provider.outbound.jobs.states import PendingJob
 from ezthrottle_provider.outbound.jobs.stores.interface import Store
 from ezthrottle_provider.outbound.jobs.threads import DaemonPool
 from ezthrottle_provider.outbound.jobs.webhooks.endpoints import Receivers
-from ezthrottle_provider.outbound.rules.job import Job, Pairs
+from ezthrottle_provider.outbound.rules.call import Pairs
 from ezthrottle_provider.outbound.rules.retry.policy import NO_CREDENTIALS, RECEIVER_GONE, RECEIVER_PAUSED
 from ezthrottle_provider.outbound.rules.settings import DestinationSettings, Settings
 

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 from ezthrottle_provider.errors import StoreError
 from ezthrottle_provider.outbound.jobs.engine.dispatcher import Dispatcher
-from ezthrottle_provider.outbound.rules.job import Job
+from ezthrottle_provider.outbound.jobs.job import Job
 
 _FIRST_INTERVAL_S: Final = 5.0
 _MAX_INTERVAL_S: Final = 3_600.0

@@ -21,6 +21,7 @@ from ezthrottle_provider.outbound.jobs.engine.limits.budgets import BudgetKeeper
 from ezthrottle_provider.outbound.jobs.engine.limits.cooldowns import CooldownKeeper
 from ezthrottle_provider.outbound.jobs.engine.limits.redirects import POSTPONED
 from ezthrottle_provider.outbound.jobs.engine.limits.route_pauses import concerns_only_route, pause_route
+from ezthrottle_provider.outbound.jobs.job import regions_of
 from ezthrottle_provider.outbound.jobs.states import (
     CANCELLED,
     DUE_BLOCKED,
@@ -32,7 +33,7 @@ from ezthrottle_provider.outbound.jobs.states import (
     PendingJob,
     RetryLater,
 )
-from ezthrottle_provider.outbound.rules.job import KEYED_METHODS, regions_of
+from ezthrottle_provider.outbound.rules.call import KEYED_METHODS
 from ezthrottle_provider.outbound.rules.ratelimit.budgets import BudgetReservation
 from ezthrottle_provider.outbound.rules.ratelimit.cooldowns import WHOLE_KEY
 from ezthrottle_provider.outbound.rules.ratelimit.pauses import LONG_PAUSE_S

@@ -21,7 +21,7 @@ from ezthrottle_provider.outbound.jobs.states import CANCELLED, PendingJob
 from ezthrottle_provider.outbound.jobs.stores.interface import Store, settle
 from ezthrottle_provider.outbound.jobs.webhooks.endpoints import Receivers
 from ezthrottle_provider.outbound.jobs.workflows import fallback_timeout_ms, waits_for_fallback
-from ezthrottle_provider.outbound.rules.job import Pairs
+from ezthrottle_provider.outbound.rules.call import Pairs
 from ezthrottle_provider.outbound.rules.ratelimit.signed_requests import signature_lasts_s
 from ezthrottle_provider.outbound.rules.retry.policy import EXPIRED, UNKNOWN, may_reroute
 from ezthrottle_provider.outbound.rules.settings import Settings

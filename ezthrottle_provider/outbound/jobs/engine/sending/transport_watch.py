@@ -12,12 +12,12 @@ from contextlib import closing, suppress
 from math import inf
 from typing import Final
 
+from ezthrottle_provider.outbound.jobs.job import Job
 from ezthrottle_provider.outbound.limiter.key_state import key_name
 from ezthrottle_provider.outbound.limiter.messages import slot_keys
 from ezthrottle_provider.outbound.limiter.pacer import has_transport
 from ezthrottle_provider.outbound.limiter.redis_link import redis_connector
 from ezthrottle_provider.outbound.limiter.round_trip import NAMES
-from ezthrottle_provider.outbound.rules.job import Job
 from ezthrottle_provider.outbound.rules.settings import Settings
 from ezthrottle_provider.redis_client.errors import BadReplyError, RedisUnavailableError
 from ezthrottle_provider.redis_client.scripts import Script

@@ -30,7 +30,7 @@ from ezthrottle_provider.outbound.jobs.stores.encryption import JobCodec, StoreC
 from ezthrottle_provider.outbound.jobs.stores.interface import pages
 from ezthrottle_provider.outbound.jobs.stores.rows import QueueName
 from ezthrottle_provider.outbound.jobs.waits import KeyTimes
-from ezthrottle_provider.outbound.rules.job import TENANT_SEPARATOR
+from ezthrottle_provider.outbound.rules.call import TENANT_SEPARATOR
 from ezthrottle_provider.redis_client.errors import BadReplyError, RedisUnavailableError
 
 from .connections import Connections, ScriptCaller, command_failed, store_unavailable

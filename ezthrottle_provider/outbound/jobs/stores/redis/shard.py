@@ -28,6 +28,7 @@ from functools import partial
 from typing import Any, Final
 
 from ezthrottle_provider.errors import AdmissionError, IdempotencyError, StoreError
+from ezthrottle_provider.outbound.jobs.job import Job
 from ezthrottle_provider.outbound.jobs.states import (
     DUE_OTHER_SHARD,
     NO_MARK,
@@ -40,7 +41,6 @@ from ezthrottle_provider.outbound.jobs.stores.encryption import JobCodec, StoreC
 from ezthrottle_provider.outbound.jobs.stores.interface import BatchTooLargeError, OnAccepted, OnDone, OnFinished
 from ezthrottle_provider.outbound.jobs.threads import DaemonPool
 from ezthrottle_provider.outbound.jobs.workflows import WorkflowRules, blocks_order_key, log_blocked_order_key
-from ezthrottle_provider.outbound.rules.job import Job
 from ezthrottle_provider.outbound.rules.settings import Settings
 
 from .batcher import CommandBatcher

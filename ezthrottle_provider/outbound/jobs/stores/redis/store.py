@@ -15,6 +15,7 @@ from typing import Any
 from msgspec import structs
 
 from ezthrottle_provider.errors import StoreError
+from ezthrottle_provider.outbound.jobs.job import Job
 from ezthrottle_provider.outbound.jobs.states import MAYBE_SENT, Accepted, FinishedJob, JobLink, JobOutcome, PendingJob
 from ezthrottle_provider.outbound.jobs.stores.encryption import JobCodec, StoreCipher
 from ezthrottle_provider.outbound.jobs.stores.interface import (
@@ -26,7 +27,6 @@ from ezthrottle_provider.outbound.jobs.stores.interface import (
 )
 from ezthrottle_provider.outbound.jobs.threads import DaemonPool
 from ezthrottle_provider.outbound.jobs.workflows import WorkflowRules
-from ezthrottle_provider.outbound.rules.job import Job
 from ezthrottle_provider.outbound.rules.settings import Settings
 
 from .connections import Connections

@@ -12,6 +12,7 @@ from itertools import chain
 from typing import Any, Final, Protocol
 
 from ezthrottle_provider.errors import StoreError
+from ezthrottle_provider.outbound.jobs.job import Job
 from ezthrottle_provider.outbound.jobs.states import (
     DUE_BLOCKED,
     NO_MARK,
@@ -22,7 +23,6 @@ from ezthrottle_provider.outbound.jobs.states import (
     RetryLater,
 )
 from ezthrottle_provider.outbound.jobs.workflows import LinkedJob, SavedOutcome, WorkflowRules
-from ezthrottle_provider.outbound.rules.job import Job
 from ezthrottle_provider.outbound.rules.retry.policy import UNKNOWN
 
 from .commands import CommandBuilder, with_count

@@ -21,7 +21,7 @@ from ezthrottle_provider.outbound.jobs.deliveries import has_receiver_queue
 from ezthrottle_provider.outbound.jobs.states import DUE_ON_HOLD, JobLink, JobRecord, JobState, Status, Usage, state_of
 from ezthrottle_provider.outbound.jobs.stores.encryption import PEEK_SIZE, JobCodec, StoreCipher
 from ezthrottle_provider.outbound.jobs.waits import KeyTimes
-from ezthrottle_provider.outbound.rules.job import TENANT_SEPARATOR
+from ezthrottle_provider.outbound.rules.call import TENANT_SEPARATOR
 
 from .order_keys import head_of_order_key
 from .receivers import queue_of_receiver, receiver_id_of

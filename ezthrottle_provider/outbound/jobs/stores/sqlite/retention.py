@@ -12,7 +12,7 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 from ezthrottle_provider.outbound.jobs.states import FAILED_RETENTION_MS
-from ezthrottle_provider.outbound.rules.job import TENANT_SEPARATOR
+from ezthrottle_provider.outbound.rules.call import TENANT_SEPARATOR
 
 from .writer import QueueTable
 

@@ -11,10 +11,10 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
+from ezthrottle_provider.outbound.jobs.job import Job
 from ezthrottle_provider.outbound.jobs.states import DUE_BLOCKED, MAYBE_SENT, JobLink, JobOutcome, PendingJob
 from ezthrottle_provider.outbound.jobs.stores.encryption import JobCodec
 from ezthrottle_provider.outbound.jobs.workflows import LinkedJob, SavedOutcome
-from ezthrottle_provider.outbound.rules.job import Job
 from ezthrottle_provider.outbound.rules.retry.policy import UNKNOWN
 
 from .reader import split_id

@@ -1,4 +1,4 @@
---[[ Helpers that redis_client/scripts.py prepends to other scripts: argument validation, and long commands.
+--[[ Helpers that scripts.py prepends to other scripts: argument validation, and long commands.
 
 scripts.py also defines NAME, the script's name. Every script validates all arguments before it writes anything.
 --]]
