@@ -1,7 +1,7 @@
 """Connects a provider's gate to the ledger, once a request has a rate or a concurrency limit.
 
-Which store the ledger has is known only with the first request (``quotas/storage.py``). In memory, as in tests, no
-other process can share it. The scheduler's own counts are then the whole truth, and nothing is connected.
+Which store the ledger has is known only with the first request (``quotas/storage.py``). Without Redis, no other
+process shares the limits of a test or a script. The scheduler's own counts are then the truth, and nothing is connected.
 """
 
 from __future__ import annotations

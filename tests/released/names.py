@@ -52,7 +52,7 @@ DOCUMENTED_MEMBERS: Final = MappingProxyType(
         "Provider": frozenset(
             {
                 *("close", "config", "credit", "hooks", "limit", "page", "pause", "reload", "resume", "sharing"),
-                *("change", "off", "on", "reset_quotas", "snapshot", "update", "usage"),
+                *("change", "off", "on", "report", "reset_quotas", "snapshot", "update", "usage"),
             }
         ),
     }

@@ -46,9 +46,9 @@ _SHORT_SPANS: Final = ("", "1 day", "7 day", MONTH)  # their totals need no more
 class UsageLine:
     """The usage of one unit at one price. A number of units is an int, or a ``Decimal`` if it has a fraction."""
 
-    unit: str
-    used: Amount
-    refunded: Amount
+    unit: str  # "requests", or a unit that handlers report
+    used: Amount  # including what was refunded later
+    refunded: Amount  # by ``provider.credit``
     over_quota: Amount  # the overage, after refunds
     price: Decimal  # of each unit of overage
     amount: Decimal  # ``over_quota`` times ``price``
@@ -63,12 +63,12 @@ class UsageRow:
     tier: str
     requests: Amount  # that were served, including those that were refunded later
     over_quota: Amount  # the overage in requests
-    amount: Decimal  # the price of the overage in all units
-    tokens: Amount
-    first_day: date  # of the period, in the customer's time zone
-    last_day: date
-    day: date | None
-    lines: tuple[UsageLine, ...]
+    amount: Decimal  # the price of the overage in all units, as a Decimal
+    tokens: Amount  # that handlers have reported or taken
+    first_day: date  # of the period, as a date in the customer's time zone
+    last_day: date  # of the period; until it has passed, the row may still change
+    day: date | None  # None unless the report has ``days``
+    lines: tuple[UsageLine, ...]  # one for each unit and price
 
 
 class Report(NamedTuple):
@@ -78,7 +78,7 @@ class Report(NamedTuple):
 
 def check_month(month: str | None) -> None:
     """Raises ``ValueError`` unless the month is None or like "2025-03"."""
-    if month is not None and not fullmatch("(19[7-9]|[2-8][0-9]{2})[0-9]-(0[1-9]|1[0-2])", month):
+    if month is not None and not fullmatch("(19[7-9]|[2-8][0-9]{2})[0-9]-(0[1-9]|1[0-2])", str(month)):
         raise ValueError(f"must be a month such as 2025-03, got {month!r}")
 
 

@@ -136,9 +136,12 @@ def declare_stream(scope: Scope) -> None:
     meter = ticket.context.meter
     # A dry run reports each request only once.
     is_reported = meter is not None and meter.would_reject
-    refusal = limit_checks.open_stream(runtime, ticket.caller, policy, force=is_reported, ticket=ticket)
+    # An earlier dependency may have named the customer.
+    named = ticket.context.named_account
+    caller = runtime.identity.directory.caller_of(named) if named else ticket.caller
+    refusal = limit_checks.open_stream(runtime, caller, policy, force=is_reported, ticket=ticket)
     if refusal is None or not refusal.enforced:
-        runtime.streams.declared[ticket] = ticket.caller.account
+        runtime.streams.declared[ticket] = caller.account
         return
 
     if meter is not None:
