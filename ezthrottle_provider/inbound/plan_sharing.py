@@ -1,7 +1,7 @@
 """Connects a provider's gate to the ledger, once a request has a rate or a concurrency limit.
 
 Which store the ledger has is known only with the first request (``quotas/storage.py``). Without Redis, no other
-process shares the limits of a test or a script. The scheduler's own counts are then the truth, and nothing is connected.
+process shares the limits of a test or a script. The scheduler's own counts are then exact, and nothing is connected.
 """
 
 from __future__ import annotations

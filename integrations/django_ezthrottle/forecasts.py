@@ -13,10 +13,10 @@ from typing import Final
 
 from django.http import HttpRequest
 
-from ezthrottle_provider.inbound.identity.key_owners import put_bounded
 from ezthrottle_provider.inbound.routes import RoutePolicy
 from ezthrottle_provider.inbound.runtime import Runtime
 from ezthrottle_provider.inbound.scope import Scope
+from ezthrottle_provider.internal.bounded import put_bounded
 from ezthrottle_provider.scheduling import Caller
 
 from .turnstile import Turnstile

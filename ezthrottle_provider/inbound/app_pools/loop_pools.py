@@ -8,6 +8,7 @@ from contextvars import Context
 from typing import TYPE_CHECKING, Final
 from weakref import WeakKeyDictionary, WeakSet
 
+from ezthrottle_provider.internal.bounded import put_bounded
 from ezthrottle_provider.loops import running_loop
 
 from .app_pool import AppPool
@@ -58,9 +59,7 @@ class LoopAppPools:
         if pool not in own and len(own) >= _MAX_COMMON_POOLS:
             own.pop()
         own.add(pool)
-        self._of_customer[account] = own
-        if len(self._of_customer) > _MAX_CUSTOMERS:
-            self._of_customer.popitem(last=False)
+        put_bounded(self._of_customer, account, own, _MAX_CUSTOMERS)
 
     def pools_of(self, account: str) -> list[AppPoolPromises]:
         """Return the pools that a customer's request may use. All requests get them in the same order."""

@@ -11,6 +11,7 @@ from ezthrottle_provider.config import InboundConfig
 from ezthrottle_provider.inbound.routes import RoutePolicy
 from ezthrottle_provider.inbound.servers.host import Hosting
 from ezthrottle_provider.inbound.servers.server_wait import ServerWait
+from ezthrottle_provider.internal.bounded import put_bounded
 from ezthrottle_provider.scheduling import Caller
 from ezthrottle_provider.scheduling.protection.shedding.flood_evidence import Capacity
 from ezthrottle_provider.scheduling.protection.shedding.shedder import Shedder
@@ -88,7 +89,4 @@ class ServerQueue:
 
     def keep(self, fingerprint: int, rejection: RenderedRejection) -> None:
         with self._lock:
-            self.rendered.pop(fingerprint, None)
-            self.rendered[fingerprint] = rejection
-            if len(self.rendered) > _MAX_RENDERED:
-                self.rendered.popitem(last=False)
+            put_bounded(self.rendered, fingerprint, rejection, _MAX_RENDERED)

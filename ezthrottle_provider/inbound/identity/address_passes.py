@@ -18,10 +18,9 @@ from typing import Final
 
 from msgspec import Struct
 
+from ezthrottle_provider.internal.bounded import put_bounded
 from ezthrottle_provider.scheduling import Caller, Limits, State, Ticket
 from ezthrottle_provider.scheduling.callers import NO_KEY
-
-from .key_owners import put_bounded
 
 _MAX_ADDRESSES: Final = 10_000
 # A pass is in use only until the app has found the customer, so a few serve many requests.

@@ -7,9 +7,8 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Final
 
+from ezthrottle_provider.internal.bounded import put_bounded
 from ezthrottle_provider.scheduling.callers import Caller
-
-from .key_owners import put_bounded
 
 MAX_UNVERIFIED: Final = 10_000  # entries in each cache of callers that are known by their address
 MAX_CUSTOMERS: Final = 100_000  # entries per cache, about 600 bytes each; enough for an API with this many customers

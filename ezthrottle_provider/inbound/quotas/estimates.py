@@ -17,7 +17,7 @@ from hashlib import blake2b
 from http import HTTPStatus
 from typing import Final, Literal
 
-from ezthrottle_provider.inbound.identity.key_owners import put_bounded
+from ezthrottle_provider.internal.bounded import put_bounded
 from ezthrottle_provider.ledger.ledger import Ledger
 from ezthrottle_provider.ledger.steps import IGNORES, OPEN_FOR_S, REJECTS, Count, Entry
 from ezthrottle_provider.scheduling import RequestClass

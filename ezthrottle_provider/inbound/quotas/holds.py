@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from math import inf
 from typing import Final
 
-from ezthrottle_provider.inbound.identity.key_owners import put_bounded
+from ezthrottle_provider.internal.bounded import put_bounded
 
 from .charges import Charge, Charges
 from .presumptions import Presumption

@@ -13,12 +13,14 @@ names no customer for it. These rules let valid keys in, and bound the guesses:
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from dataclasses import dataclass, field
 from http import HTTPStatus
 from math import inf
 from typing import Final
 
 from ezthrottle_provider.inbound.identity.key_owners import AUTH_FAILURES
+from ezthrottle_provider.internal.bounded import put_bounded
 
 from .presumptions import Claim
 
@@ -45,7 +47,7 @@ class Probation:
     failures: tuple[str, ...] = ()  # the kinds of credentials, or a customer's routes, that have proved nothing
 
     _has_auth_failure: bool = False
-    _failed_until: dict[tuple[int, str], float] = field(default_factory=dict)  # by fingerprint and route
+    _failed_until: OrderedDict[tuple[int, str], float] = field(default_factory=OrderedDict)  # by fingerprint and route
     _refilled_at: dict[str, float] = field(default_factory=dict)  # by kind that has failed: when its burst is whole
     # Each entry is a kind, a route and its ``route_checks``. So a route opens again when it names its first customer.
     _closed: tuple[tuple[str, str, bool], ...] = ()
@@ -76,10 +78,8 @@ class Probation:
         if was_served or status in AUTH_FAILURES:
             # Only a 401 speaks of the credential itself. Otherwise this route may not have looked at it.
             route = _ANY_ROUTE if status == HTTPStatus.UNAUTHORIZED else claim.route
-            self._failed_until.pop((claim.fingerprint, route), None)
-            self._failed_until[claim.fingerprint, route] = inf if was_served else now + _RECHECK_S
-            if len(self._failed_until) > _MAX_FAILED:
-                del self._failed_until[next(iter(self._failed_until))]
+            until = inf if was_served else now + _RECHECK_S
+            put_bounded(self._failed_until, (claim.fingerprint, route), until, _MAX_FAILED)
 
         refilled_at = max(now, self._refilled_at.get(claim.kind, now))
         self._refilled_at[claim.kind] = refilled_at + _REFILL_S if on_probation else refilled_at

@@ -19,8 +19,8 @@ from collections.abc import Iterable
 from http import HTTPStatus
 from typing import Final
 
-from ezthrottle_provider.inbound.identity.key_owners import put_bounded
 from ezthrottle_provider.inbound.routes import RouteQuota
+from ezthrottle_provider.internal.bounded import put_bounded
 
 from .quota import Quota
 

@@ -10,7 +10,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable, Mapping
 from typing import Final
 
-from ezthrottle_provider.inbound.identity.key_owners import put_bounded
+from ezthrottle_provider.internal.bounded import put_bounded
 from ezthrottle_provider.ledger.steps import Pin
 
 from .charges import Charge

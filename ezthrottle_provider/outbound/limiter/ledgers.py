@@ -15,6 +15,7 @@ from functools import cache, partial
 from typing import Any, Final, NamedTuple, Protocol
 from weakref import WeakValueDictionary
 
+from ezthrottle_provider.internal.bounded import put_bounded
 from ezthrottle_provider.internal.process_hooks import register_at_fork
 from ezthrottle_provider.outbound.rules.ratelimit.budgets import BudgetWindow, Cost
 from ezthrottle_provider.outbound.rules.ratelimit.totals import Answer, Ask, Ledger, Total
@@ -165,10 +166,7 @@ class LocalLedgers:
         entry = _process.entries.get(total.name)
         if entry is None:
             entry = _process.entries[total.name] = _SharedLedger(_process.file_of(self._namespace), total.name)
-        self._held[total.name] = entry
-        self._held.move_to_end(total.name)
-        if len(self._held) > MAX_TOTALS:
-            self._held.popitem(last=False)
+        put_bounded(self._held, total.name, entry, MAX_TOTALS)
 
         entry.refresh(time.monotonic())
         store = self._store_locked()

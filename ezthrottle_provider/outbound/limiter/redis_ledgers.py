@@ -19,6 +19,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from ezthrottle_provider.internal.bounded import put_bounded
 from ezthrottle_provider.outbound.rules.ratelimit.budgets import Cost
 from ezthrottle_provider.outbound.rules.ratelimit.totals import Answer, Ask, Ledger, Total
 from ezthrottle_provider.redis_client.circuit_breaker import CircuitBreaker
@@ -267,8 +268,6 @@ class RedisLedgers:
         return answer
 
     def _share(self, total: Total) -> _Share:
-        share = self._shares.setdefault(total.name, _Share())
-        self._shares.move_to_end(total.name)
-        if len(self._shares) > MAX_TOTALS:
-            self._shares.popitem(last=False)
+        share = self._shares.get(total.name) or _Share()
+        put_bounded(self._shares, total.name, share, MAX_TOTALS)
         return share

@@ -13,9 +13,9 @@ from contextlib import suppress
 from typing import Any, Final
 
 from ezthrottle_provider import Customer
-from ezthrottle_provider.inbound.identity.key_owners import put_bounded
 from ezthrottle_provider.inbound.runtime import Runtime
 from ezthrottle_provider.inbound.scope import Scope, scope_of
+from ezthrottle_provider.internal.bounded import put_bounded
 from ezthrottle_provider.scheduling import Caller, Ticket
 from gunicorn_ezthrottle.messages import Report, Settings
 

@@ -10,9 +10,9 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import Final
 
-from ezthrottle_provider.inbound.identity.key_owners import put_bounded
 from ezthrottle_provider.inbound.middleware.limit_checks import is_paused
 from ezthrottle_provider.inbound.runtime import Runtime
+from ezthrottle_provider.internal.bounded import put_bounded
 from ezthrottle_provider.scheduling import Caller, State, Ticket
 
 __all__ = ["Pauses"]

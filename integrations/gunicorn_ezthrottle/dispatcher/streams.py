@@ -17,7 +17,7 @@ from functools import lru_cache
 from typing import Final, NamedTuple
 
 from ezthrottle_provider.config import InboundConfig
-from ezthrottle_provider.inbound.identity.key_owners import put_bounded
+from ezthrottle_provider.internal.bounded import put_bounded
 from ezthrottle_provider.scheduling import Caller, Limits, RequestClass, Scheduler, State, Ticket
 from ezthrottle_provider.scheduling.protection.reserves.reserve import MIN_PLACES
 from ezthrottle_provider.scheduling.protection.rules import PoolProtection, protection_of

@@ -14,6 +14,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from ezthrottle_provider.errors import StoreError
+from ezthrottle_provider.internal.bounded import put_bounded
 from ezthrottle_provider.outbound.jobs.engine.dispatcher import Dispatcher
 from ezthrottle_provider.outbound.jobs.job import Job
 
@@ -43,10 +44,7 @@ class Recoveries:
         if last is not None and now < last.at + last.interval_s:
             return
 
-        self._looks[receiver] = _Look(now, _FIRST_INTERVAL_S)
-        self._looks.move_to_end(receiver)
-        if len(self._looks) > _MAX_RECEIVERS:
-            self._looks.popitem(last=False)
+        put_bounded(self._looks, receiver, _Look(now, _FIRST_INTERVAL_S), _MAX_RECEIVERS)
 
         longer_s = _FIRST_INTERVAL_S if last is None else min(2 * last.interval_s, _MAX_INTERVAL_S)
         task = asyncio.get_running_loop().create_task(self._look(delivery, receiver, _Look(now, longer_s)))
