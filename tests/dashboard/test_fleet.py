@@ -133,9 +133,9 @@ def test_the_cluster_operator_pauses_customers_and_validates_limits() -> None:
             operator.pause("ip:192.0.2.7")
             assert {"ip:192.0.2.7"} == operator.paused
             other = FleetOperator(reader.names, lambda call: reader.run(lambda client, names: call(client)))
-            assert frozenset() == other.runtime.current.paused, "it has not synced yet"
+            assert frozenset() == other.paused, "it has not synced yet"
             other.sync()
-            assert {"ip:192.0.2.7"} == other.runtime.current.paused
+            assert {"ip:192.0.2.7"} == other.paused
             until(lambda: provider.runtime.current.paused == {"ip:192.0.2.7"}, provider.runtime.gate.ticks.tick)
             with pytest.raises(ConfigError, match="weight"):
                 operator.limit("batch", weight=-1)

@@ -15,6 +15,7 @@ from click.testing import CliRunner
 from ezthrottle_provider import Provider
 from ezthrottle_provider.cli import main
 from ezthrottle_provider.inbound import worker_secret
+from ezthrottle_provider.inbound.naming import commands_for
 from ezthrottle_provider.inbound.servers.detection import HostServer
 from ezthrottle_provider.sharing import control_changes
 from ezthrottle_provider.sharing.control_changes import Changes, ChangesFile, Edits
@@ -177,9 +178,10 @@ def test_the_commands_that_the_dashboard_shows_reach_the_app(options: dict) -> N
         return CliRunner().invoke(main, shlex.split(arguments), env=environment).exit_code
 
     app = worker(**options)
-    assert (0, 0) == (paste(app.commands.pause("id:acme")), paste(app.commands.limit("ip:192.0.2.7")))
+    commands = commands_for(app.config)
+    assert (0, 0) == (paste(commands.pause("id:acme")), paste(commands.limit("ip:192.0.2.7")))
     assert ({"id:acme"}, {"ip:192.0.2.7": "max_concurrent = 2"}) == changes_of(app)
-    assert 0 == paste(app.commands.resume("id:acme"))
+    assert 0 == paste(commands.resume("id:acme"))
     assert set() == changes_of(app)[0]
 
 

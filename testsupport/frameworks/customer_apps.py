@@ -132,7 +132,7 @@ def django_settings() -> Iterator[None]:
     ]
     with (
         override_settings(MIDDLEWARE=middleware, AUTHENTICATION_BACKENDS=[BACKEND]),
-        patch("django_ezthrottle.middleware.provider", lambda: _current.get().provider),
+        patch("django_ezthrottle.middleware.get_runtime", lambda: _current.get().provider.runtime),
     ):
         yield
 

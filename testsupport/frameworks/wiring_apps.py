@@ -253,7 +253,7 @@ def log_of(framework, setup):
             # A response is sent before its request has ended.
             while one.gate.scheduler.pools["default"].in_flight:
                 time.sleep(0.001)
-            if one.started:
+            if one.lifecycle.started:
                 one.gate.ticks.tick()
     assert statuses <= {200} or errors, statuses
     return [*lines, *errors]

@@ -438,7 +438,7 @@ class Simulation(simulation.Simulation):
 
     def _restart(self, number: int) -> None:
         if (leaving := self._processes[number].provider) is not None:
-            leaving.windows.neighbours = None
+            leaving.runtime.windows.neighbours = None
         self._processes[number] = self._process_class(self._loop, self._service, **self._process_options)
         self._set_wall_clocks()
         self._join_server(number)

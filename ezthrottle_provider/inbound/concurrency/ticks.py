@@ -85,12 +85,11 @@ class Ticks:
             return min(TICK_S, max(0.0, due - now))
         if self._gate.dry_run is not None and self._gate.dry_run.is_busy:
             return TICK_S
-        if any(pool.in_flight > 1 or pool.streams for pool in pools):
+        if any(pool.in_flight or pool.streams for pool in pools):
             return TICK_S
 
-        # Neither a lone request nor the eviction of idle flows is urgent.
-        is_idle = self._scheduler.next_eviction_at() == inf and not any(pool.in_flight for pool in pools)
-        return None if is_idle else _MAX_TICK_S
+        # Only idle flows are left, whose eviction is not urgent.
+        return None if self._scheduler.next_eviction_at() == inf else _MAX_TICK_S
 
     def _evict_idle_flows(self, now: float) -> bool:
         """Evict in steps, between which requests can take the lock. Return whether more flows may be due."""
