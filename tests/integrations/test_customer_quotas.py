@@ -74,9 +74,13 @@ def assert_holds(site, quota, statuses, status=200):
     assert statuses.count(status) <= quota + SLACK * (site.size > 1)
 
 
-def test_requests_above_the_quota_do_not_run_the_handler(deploy, kind):
+def first_account(case):
+    return "user:1" if "/found/" in case[0] else "id:1"
+
+
+def test_requests_above_the_quota_do_not_run_the_handler(deploy, case, kind):
     with deploy(tiers=TIERS) as site:
-        statuses = send_in_turn(site, "id:1", [("/work", site.credential(kind, 1)) for _ in range(15)])
+        statuses = send_in_turn(site, first_account(case), [("/work", site.credential(kind, 1)) for _ in range(15)])
         assert_holds(site, 5, statuses)
         assert statuses.count(200) == site.runs
         assert 200 == site.send("/work", site.credential(kind, 2)).status_code
@@ -112,7 +116,6 @@ def test_repeated_requests_queue_as_their_account_or_warn_once(deploy, case, kin
         for state in site.control():
             causes = [text for id_, text in state["warnings"] if id_ == "W038"]
             if kind in STABLE:
-                account = "user:1" if case[0].startswith("django/found") else "id:1"
-                assert ([account] * 19, []) == (state["queued_as"][1:], causes)
+                assert ([first_account(case)] * 19, []) == (state["queued_as"][1:], causes)
             else:
                 assert [True] == [("no key" if kind == "own header" else "changes") in cause for cause in causes]
