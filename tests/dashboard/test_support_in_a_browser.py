@@ -19,7 +19,9 @@ from testsupport.dashboard.serving import TOKEN
 from testsupport.helpers import until
 from testsupport.outbound.fake_api import api, respond_by_path
 
-pytestmark = [pytest.mark.extended, pytest.mark.skipif(bool(browsers.skip_reason()), reason=browsers.skip_reason())]
+NEEDS_BROWSER = pytest.mark.skipif(bool(browsers.skip_reason()), reason=browsers.skip_reason())
+# With ``slow``, the quick stage does not import this file. It has no Playwright.
+pytestmark = [pytest.mark.slow, pytest.mark.extended, NEEDS_BROWSER]
 
 expect.set_options(timeout=30_000)
 
