@@ -20,7 +20,7 @@ from testsupport.helpers import until
 from testsupport.outbound.fake_api import api, respond_by_path
 
 NEEDS_BROWSER = pytest.mark.skipif(bool(browsers.skip_reason()), reason=browsers.skip_reason())
-# With ``slow``, the quick stage does not import this file. It has no Playwright.
+# ``slow`` keeps ``make test``, which does not install Playwright, from importing this file.
 pytestmark = [pytest.mark.slow, pytest.mark.extended, NEEDS_BROWSER]
 
 expect.set_options(timeout=30_000)

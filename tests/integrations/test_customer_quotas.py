@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 
-from testsupport.frameworks.deployments import ADDRESS, CREDENTIALS, STABLE, Deployment, in_process
+from testsupport.frameworks.deployments import CREDENTIALS, STABLE, Deployment, in_process
 from testsupport.helpers import until
 
 pytestmark = pytest.mark.slow
@@ -32,7 +32,6 @@ CASES = [
     for app, kind in pairs
 ]
 TIERS = {"default": {"quota": "5/hour"}, "unverified": {"quota": "2/hour"}}
-SLACK = 2 * 3  # with Redis: two requests for each process (``quotas/store.py``)
 
 
 @pytest.fixture(scope="module")
@@ -57,31 +56,18 @@ def deploy(case, local, request):
     return partial(Deployment, local, app, None if where == "one worker" else request.getfixturevalue("store_server"))
 
 
-def send_in_turn(site, account, requests):
-    """Return the statuses. Each counted request reaches Redis before the next, so a busy machine adds no slack."""
-    statuses = []
-    for request in requests:
-        statuses.append(site.send(*request).status_code)
-        if site.size > 1 and statuses[-1] != 429:
-            counted = len(statuses) - statuses.count(429)
-            until(lambda: all(state["used"] >= [counted] for state in site.control(account=account)), within_s=10)  # noqa: B023
-    return statuses
+def send_in_turn(site, requests):
+    return [site.send(*request).status_code for request in requests]
 
 
-def assert_holds(site, quota, statuses, status=200):
-    assert [status] * quota == statuses[:quota]
-    assert {status, 429} == set(statuses)
-    assert statuses.count(status) <= quota + SLACK * (site.size > 1)
+def assert_holds(quota, statuses, status=200):
+    assert [status] * quota + [429] * (len(statuses) - quota) == statuses
 
 
-def first_account(case):
-    return "user:1" if "/found/" in case[0] else "id:1"
-
-
-def test_requests_above_the_quota_do_not_run_the_handler(deploy, case, kind):
+def test_requests_above_the_quota_do_not_run_the_handler(deploy, kind):
     with deploy(tiers=TIERS) as site:
-        statuses = send_in_turn(site, first_account(case), [("/work", site.credential(kind, 1)) for _ in range(15)])
-        assert_holds(site, 5, statuses)
+        statuses = send_in_turn(site, [("/work", site.credential(kind, 1)) for _ in range(15)])
+        assert_holds(5, statuses)
         assert statuses.count(200) == site.runs
         assert 200 == site.send("/work", site.credential(kind, 2)).status_code
 
@@ -97,16 +83,16 @@ def test_customers_are_independent_of_their_addresses_anonymous_quota(deploy, ki
             site.control("release")
         assert [200] * 10 == [one.result().status_code for one in slow]
         assert [200] * 6 == [site.send("/work", site.credential(kind, user)).status_code for user in range(8, 14)]
-        statuses = send_in_turn(site, ADDRESS, [("/public",)] * 10)
-        assert_holds(site, 2, statuses)
+        statuses = send_in_turn(site, [("/public",)] * 10)
+        assert_holds(2, statuses)
 
 
 @pytest.mark.parametrize(("url", "status"), [("/work", 401), ("/public", 200)])
 def test_invalid_credentials_get_only_the_anonymous_quota(deploy, kind, url, status):
     with deploy(tiers=TIERS) as site:
         invented = [(url, site.credential(kind, user, is_valid=False)) for user in range(1, 13)]
-        statuses = send_in_turn(site, ADDRESS, invented)
-        assert_holds(site, 2, statuses, status)
+        statuses = send_in_turn(site, invented)
+        assert_holds(2, statuses, status)
         assert site.runs <= (statuses.count(200) + site.size if status == 200 else 0)  # one probation for each worker
 
 
@@ -116,6 +102,7 @@ def test_repeated_requests_queue_as_their_account_or_warn_once(deploy, case, kin
         for state in site.control():
             causes = [text for id_, text in state["warnings"] if id_ == "W038"]
             if kind in STABLE:
-                assert ([first_account(case)] * 19, []) == (state["queued_as"][1:], causes)
+                account = "user:1" if "/found/" in case[0] else "id:1"
+                assert ([account] * 19, []) == (state["queued_as"][1:], causes)
             else:
                 assert [True] == [("no key" if kind == "own header" else "changes") in cause for cause in causes]

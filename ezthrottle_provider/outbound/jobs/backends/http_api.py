@@ -301,7 +301,7 @@ def _ok(value: Any) -> Response:
 
 ROUTES: Final[tuple[tuple[str, str, Handler], ...]] = (
     ("POST", "/client/jobs", _submit),
-    # Jobs with new fields take this path, so that an old server responds with 404 instead of dropping the fields.
+    # During a rolling deploy, clients of 0.9.0 submit some jobs here.
     ("POST", "/client/v2/jobs", _submit),
     ("GET", "/client/jobs", _list_jobs),
     ("GET", "/client/jobs/{job_id}", _find),

@@ -273,8 +273,7 @@ class Remote(BackendBase):
         return msgspec.json.decode(self._run(self._send, method, path, payload), type=type_)
 
     async def _submit(self, jobs: Sequence[Job]) -> Sequence[Accepted]:
-        path = "/client/v2/jobs" if any(job.needs_v2_api for job in jobs) else "/client/jobs"
-        return msgspec.json.decode(await self._send("POST", path, list(jobs)), type=list[Accepted])
+        return msgspec.json.decode(await self._send("POST", "/client/jobs", list(jobs)), type=list[Accepted])
 
     async def _open(self, api_key: str, guard: AddressGuard) -> None:
         timeout = aiohttp.ClientTimeout(total=None, sock_connect=_CONNECT_TIMEOUT_S)
