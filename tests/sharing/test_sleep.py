@@ -101,10 +101,11 @@ def usage_in(server):
 @pytest.mark.slow
 def test_sleeper_sends_nothing_until_a_request_wakes_it(sleeper, own_server):
     until(lambda: 0 == commands_in(own_server, 1.1))
+    syncs = sleeper.thread.state.exchanges
 
     sleeper.get()
     assert 2 == usage_in(own_server)
-    until(lambda: commands_in(own_server, 0.1), within_s=10.0)
+    until(lambda: sleeper.thread.state.exchanges > syncs, within_s=10.0)
 
 
 @pytest.mark.slow
