@@ -105,7 +105,7 @@ class AsgiRequest(Admission):
                 runtime.queueing.finish(ticket, self.scope)
             else:
                 runtime.gate.release(ticket)
-            if self.stream_account or runtime.streams.declared:
+            if self.stream_account:
                 self._close_stream()
         elif kind in _EXTENSION_TYPES:
             return self._send_chunk(ticket, message)

@@ -27,7 +27,6 @@ from ezthrottle_provider.scheduling.flows import StandIn
 
 from . import wait_reports
 from .late_metering import queued_scope, start_metering
-from .limit_checks import open_stream
 from .metering import Meter
 
 _USUAL_THREADS: Final = 40  # of an ASGI app, for its sync code
@@ -59,31 +58,12 @@ def find_unenforced(runtime: Runtime, ticket: Ticket, request: Any, reported: An
     return caller if (caller.is_limited or policy.limits) and runtime.current.is_enforced(caller, policy) else None
 
 
-def move_stream(runtime: Runtime, ticket: Ticket, request: Any, reported: Any) -> None:
-    """Count a stream for the customer that the app has named. Raises ``QuotaExceededError`` if that has too many."""
-    streams = runtime.streams
+def move_stream(runtime: Runtime, ticket: Ticket, request: Any) -> None:
+    """Count a stream for whom the app has named. Raises ``QuotaExceededError`` if that customer has too many."""
     admission = CURRENT_ADMISSION.get()
-    is_counted = admission is not None and admission.ticket is ticket and admission.stream_account
-    counted_for = admission.stream_account if is_counted else streams.declared.get(ticket)
-    if not counted_for:
-        return
-    caller = runtime.auto_identify.caller_of(reported, ticket.caller, queued_scope(request, ticket))
-    if caller.account == counted_for:
-        return
-
-    meter: Meter | None = ticket.context.meter
-    policy: Any = ticket.request_class  # a RoutePolicy
-    # A WebSocket may name its customer when it is open. A dry run reports each request only once.
-    force = ticket.headers_s < inf or (meter is not None and meter.would_reject)
-    refusal = open_stream(runtime, caller, policy, force=force, ticket=ticket)
-    if refusal is not None and refusal.enforced:
-        (meter or start_metering(runtime, ticket, request)).raise_refusal(refusal)
-
-    streams.close(counted_for)
-    if is_counted:
-        admission.stream_account = caller.account
-    else:
-        streams.declared[ticket] = caller.account
+    is_stream = admission is not None and admission.ticket is ticket and admission.stream_account
+    if is_stream and (refusal := admission.count_as_stream(ticket)) is not None:
+        (ticket.context.meter or start_metering(runtime, ticket, request)).raise_refusal(refusal)
 
 
 def name_customer(

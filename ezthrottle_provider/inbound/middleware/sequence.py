@@ -84,7 +84,8 @@ def admit(request: Admission, *, in_loop: bool) -> Steps[Refusal | None]:
     # 5. It takes its plan, if it may have one.
     may_have_limits = gate.plans is not None or runtime.identity.directory.has_limits or request.policy.limits
     may_have_quotas = request.meter is not None or runtime.accounting.counts_all_requests
-    if (may_have_limits or may_have_quotas) and (refusal := (yield from _take_plans(request, ticket))) is not None:
+    may_have_plan = may_have_limits or may_have_quotas or request.stream_account
+    if may_have_plan and (refusal := (yield from _take_plans(request, ticket))) is not None:
         return refusal
 
     if request.policy.hold == "none":
@@ -102,8 +103,8 @@ def _take_plans(request: Admission, ticket: Ticket) -> Steps[Refusal | None]:
     """Take the limits and the quotas of the presumed caller in one step of the ledger, and then a named customer's."""
     runtime = request.runtime
     identity = runtime.identity
-    may_have_plan = bool(identity.directory.has_limits or request.policy.limits)
-    request.awaits_name = may_have_plan and ticket.caller.is_unnamed and identity.learns_customers
+    may_be_limited = bool(identity.directory.has_limits or request.policy.limits or request.stream_account)
+    request.awaits_name = may_be_limited and ticket.caller.is_unnamed and identity.learns_customers
     # The first quota may have been configured while the request waited.
     if request.meter is None and runtime.accounting.counts_all_requests:
         request.meter = Meter(runtime, request.scope, request.policy, ticket.caller)
@@ -148,7 +149,9 @@ def _take_limits(request: Admission, ticket: Ticket, plan: PlanEntry) -> Steps[R
 
 def _take_plan_of(request: Admission, ticket: Ticket, named: Any) -> Steps[Refusal | None]:
     caller = request.note_named(named)
-    refusal = None if caller is None else (yield from enforce_plan(request.runtime, ticket, request.scope, caller))
+    refusal = request.count_as_stream(ticket) if request.stream_account else None
+    if refusal is None and caller is not None:
+        refusal = yield from enforce_plan(request.runtime, ticket, request.scope, caller)
     if refusal is None:
         return None
     if request.meter is not None:

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+from types import SimpleNamespace
 
 import pytest
 from fastapi import Depends, FastAPI, Request
+from starlette.authentication import AuthCredentials, AuthenticationBackend
+from starlette.middleware.authentication import AuthenticationMiddleware
 
 from ezthrottle_provider import ASGIFairQueue, Provider, set_customer
 from starlette_ezthrottle import policy
@@ -41,6 +44,31 @@ def app_of(kind, provider, end):
     return app
 
 
+class UserByKey(AuthenticationBackend):
+    async def authenticate(self, connection):
+        name = connection.headers["x-api-key"].partition(" ")[0]
+        return AuthCredentials(), SimpleNamespace(identity=name, is_authenticated=True)
+
+
+def app_with_users(kind, provider, end):
+    app = FastAPI()
+    adds = [
+        lambda: app.add_middleware(AuthenticationMiddleware, backend=UserByKey()),
+        lambda: app.add_middleware(ASGIFairQueue, provider=provider),
+    ]
+    for add in adds[::-1] if "before the queue" in kind else adds:
+        add()
+
+    if "route" in kind:
+        provider.update(routes=[{"path": "/", "hold": "none"}])
+
+    @app.get("/", dependencies=[Depends(policy(hold="first-byte"))] if "policy" in kind else [])
+    async def stream():
+        await end.wait()
+
+    return app
+
+
 async def statuses_of(app, end, keys):
     exchanges = [Exchange("/", key=key, client=(f"192.0.2.{number}", 1)) for number, key in enumerate(keys)]
     tasks = []
@@ -58,6 +86,15 @@ async def test_new_keys_of_one_customer_share_its_streams(kind, enforce, third):
     provider, end = Provider(max_streams=2, enforce=enforce), asyncio.Event()
     keys = [b"acme 1", b"acme 2", b"acme 3", b"ben 1"]
     assert [200, 200, third, 200] == await statuses_of(app_of(kind, provider, end), end, keys)
+    assert 0 == provider.runtime.streams.total()
+
+
+@pytest.mark.parametrize("kind", ["route", "policy", "route, before the queue", "policy, before the queue"])
+@pytest.mark.parametrize(("enforce", "third"), [(True, 429), (False, 200)])
+async def test_new_logins_of_one_user_share_its_streams(kind, enforce, third):
+    provider, end = Provider(max_streams=2, enforce=enforce), asyncio.Event()
+    keys = [b"ada 1", b"ada 2", b"ada 3", b"ben 1"]
+    assert [200, 200, third, 200] == await statuses_of(app_with_users(kind, provider, end), end, keys)
     assert 0 == provider.runtime.streams.total()
 
 

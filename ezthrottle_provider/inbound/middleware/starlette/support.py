@@ -15,8 +15,7 @@ from typing import Any, Final
 from ezthrottle_provider.customers import is_async
 from ezthrottle_provider.errors import QuotaExceededError
 from ezthrottle_provider.inbound.app_layers import added_middleware, layers, mounted_apps
-from ezthrottle_provider.inbound.middleware import limit_checks
-from ezthrottle_provider.inbound.middleware.named_plans import name_customer
+from ezthrottle_provider.inbound.middleware.named_plans import move_stream, name_customer
 from ezthrottle_provider.inbound.refusals import Refusal
 from ezthrottle_provider.inbound.runtime import runtime_of
 from ezthrottle_provider.inbound.scope import (
@@ -126,26 +125,14 @@ class _TooManyStreamsError(QuotaExceededError):
 def declare_stream(scope: Scope) -> None:
     """Count a running request for ``max_streams``. Raises an error that becomes a 429 if its customer has too many."""
     ticket = scope.get(ASGI_TICKET)
-    if ticket is None or (runtime := runtime_of(ticket)) is None:
+    admission = CURRENT_ADMISSION.get()
+    if ticket is None or admission is None or admission.ticket is not ticket:
         return
-    policy = ticket.request_class
-    was_counted_on_arrival = scope["type"] == "websocket" or policy.hold != "body"
-    if was_counted_on_arrival or ticket in runtime.streams.declared:
-        return
-
-    meter = ticket.context.meter
-    # A dry run reports each request only once.
-    is_reported = meter is not None and meter.would_reject
-    # An earlier dependency may have named the customer.
-    named = ticket.context.named_account
-    caller = runtime.identity.directory.caller_of(named) if named else ticket.caller
-    refusal = limit_checks.open_stream(runtime, caller, policy, force=is_reported, ticket=ticket)
-    if refusal is None or not refusal.enforced:
-        runtime.streams.declared[ticket] = caller.account
+    if (refusal := admission.count_as_stream(ticket)) is None:
         return
 
-    if meter is not None:
-        meter.cancel()
+    if admission.meter is not None:
+        admission.meter.cancel()
     # The route itself renders the error, or the app's middleware might turn it into a 500.
     handlers, _ = scope.get("starlette.exception_handlers", ({}, {}))
     handlers[_TooManyStreamsError] = _handle_quota_exceeded
@@ -261,5 +248,6 @@ class _ScopeRecorder:
             return send(message)
 
         if (reported := reported_customer(scope)) is not None and (runtime := runtime_of(ticket)) is not None:
+            move_stream(runtime, ticket, scope)
             await run_async(name_customer(runtime, ticket, scope, reported, unenforced))
         await self.app(scope, receive, send_from_handler)
