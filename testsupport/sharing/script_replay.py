@@ -25,12 +25,17 @@ local function test_end(key, ms)
     redis.call('HSET', 'test:ends', key, string.format('%.0f', test_now + ms))
   end
 end
+local function test_set(key, value, _px, ms)
+  redis.call('SET', key, value)
+  test_end(key, ms)
+end
 local function test_wake(channel, message) redis.call('RPUSH', 'test:wakes', channel .. ' ' .. message) end
 """
 # What is replaced, and how often each script must have it: a script that reads another clock is not under test.
 SEAMS = {
     "redis.call('TIME')": ("test_clock", {"charge": 1, "line": 1, "claim": 1, "bursts": 1, "census": 1}),
     "redis.call('PEXPIRE', ": ("test_end(", {"charge": 1, "line": 2, "claim": 1, "bursts": 1, "census": 1}),
+    "redis.call('SET', ": ("test_set(", {"claim": 1}),
     "redis.pcall('PUBLISH', ": ("test_wake(", {"line": 1, "claim": 1}),
 }
 
