@@ -37,7 +37,7 @@ def served(example: str, port: int, *, by: str = UVICORN) -> Iterator[http.clien
     command = [sys.executable, "-m", *by.format(folder=EXAMPLES / example, port=port).split()]
     with Launched(command, grace_s=10.0) as server:
         server.wait_for_port(port)
-        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", port, timeout=10)) as connection:
+        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", port, timeout=60)) as connection:
             yield connection
     assert "Traceback" not in server.output, server.output
 

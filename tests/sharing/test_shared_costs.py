@@ -151,7 +151,7 @@ def excess(rows: list[Row], quota: int) -> tuple[int, int, float]:
     return totals[-1] - quota, in_flight, max(row.started for row in served) - ended
 
 
-@pytest.mark.extended
+@pytest.mark.timed
 @pytest.mark.parametrize("store", ["redis", "file"])
 def test_quotas_in_units_hold_over_four_processes(store: str, store_server: RedisServer):
     with workers(store_server.url if store == "redis" else "", store_server.fresh_namespace()) as several:
@@ -176,7 +176,7 @@ def test_quotas_in_units_hold_over_four_processes(store: str, store_server: Redi
         assert 0 <= again + over - CREDIT < TOKENS / 10
 
 
-@pytest.mark.extended
+@pytest.mark.timed
 def test_control_four_processes_with_a_ledger_each_exceed_the_quota():
     with workers("", "alone{}") as several:
         over, *_ = excess(several.flood("/x", 6.0), TOKENS)
