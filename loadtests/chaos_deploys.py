@@ -86,11 +86,13 @@ class _Fleet:
 
 async def _submit(session: aiohttp.ClientSession, ports: list[int], url: str, number: int) -> str:
     """Return the id of a job; empty: it was not accepted."""
-    job = {"url": f"{url}/{number}", "method": "POST", "headers": [["Authorization", f"Bearer {number % 7}"]]}
+    headers = [["Authorization", f"Bearer {number % 7}"]]
+    job = {"url": f"{url}/{number}", "method": "POST", "headers": headers}
     path = "/client/jobs"
     sent = [{**job, "once": str(number)}]
     if number % 2:
         path = "/jobs"
+        headers.append(["Idempotency-Key", str(number)])
         sent = {**job, "user_id": "anna", "idempotent_key": str(number)}
     for tries in range(len(ports)):
         try:
