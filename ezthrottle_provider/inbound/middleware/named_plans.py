@@ -1,4 +1,4 @@
-"""Holds a running request to the rates and concurrency limits of the customer that the app names for it.
+"""Holds a running request to the rates, concurrency and streams of the customer that the app names for it.
 
 Such a request has queued under another name, usually its address. It now waits for its customer's limits, without a
 slot (``scheduling/requeuing.py``). It is rejected where it cannot wait:
@@ -59,7 +59,7 @@ def find_unenforced(runtime: Runtime, ticket: Ticket, request: Any, reported: An
 
 
 def move_stream(runtime: Runtime, ticket: Ticket, request: Any) -> None:
-    """Count a stream for whom the app has named. Raises ``QuotaExceededError`` if that customer has too many."""
+    """Move a stream to the customer that the app has named. Raises ``QuotaExceededError`` at ``max_streams``."""
     admission = CURRENT_ADMISSION.get()
     is_stream = admission is not None and admission.ticket is ticket and admission.stream_account
     if is_stream and (refusal := admission.count_as_stream(ticket)) is not None:
