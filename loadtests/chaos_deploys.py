@@ -2,7 +2,8 @@
 
 Three servers and three workers on one Redis are replaced one after another, and Redis is killed in the middle and is
 back after 5 s. A client submits 20 POST requests a second, and tries another server if one refuses the connection.
-Each call takes 1 to 8 s, and half have an Idempotency-Key, so may be repeated. The control has a grace period of 1 s.
+Each call takes 1 to 8 s. Half of them have an Idempotency-Key, so they may be repeated.
+The control has a grace period of 1 s.
 
     python -m loadtests.chaos_deploys [--deploys 3]
 """
