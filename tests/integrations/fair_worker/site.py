@@ -10,7 +10,7 @@ import os
 import socket
 import threading
 import time
-from contextlib import closing
+from contextlib import closing, nullcontext
 from enum import StrEnum
 from pathlib import Path
 from urllib.parse import parse_qs
@@ -167,7 +167,8 @@ def with_cleanup(app):
     """After the response to ``/cleanup``, the thread stays busy until the file ``release`` exists."""
 
     def run(environ, start_response):
-        with closing(app(environ, start_response)) as body:
+        body = app(environ, start_response)
+        with closing(body) if hasattr(body, "close") else nullcontext():
             yield from body
         if environ["PATH_INFO"] == "/cleanup":
             # This ends the response, whatever its framing.

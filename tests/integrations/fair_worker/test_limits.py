@@ -4,6 +4,7 @@ import re
 import select
 import socket
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
 
 import psutil
 import pytest
@@ -54,6 +55,15 @@ def test_a_request_waits_for_the_cleanup_of_its_clients_last_one_and_a_further_o
     until(lambda: select.select(both, [], [], 0)[0])
     server.release()
     assert [200, 429] == sorted(statuses(both))
+
+
+def test_clients_within_their_limits_are_never_rejected_although_nobody_may_wait(gunicorn):
+    keys = [f"key-{number}" for number in range(12)]
+    server = started(gunicorn, "--threads", len(keys), max_wait=0, tiers={"default": {"max_concurrent": 1}})
+
+    with ThreadPoolExecutor(len(keys)) as clients:
+        seen = clients.map(lambda key: {server.get(key=key).status for _ in range(100)}, keys)
+        assert [{200}] * len(keys) == list(seen)
 
 
 def test_the_end_of_a_clients_last_request_is_known_before_its_next_one_is_judged(gunicorn):
