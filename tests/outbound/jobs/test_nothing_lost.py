@@ -44,7 +44,8 @@ def test_failed_jobs_and_undelivered_results_outlast_keep(clients, destination):
     }
     ids = {name: client.submit_job(**job)["job_id"] for name, job in jobs.items()}
     client.cancel(ids["cancelled"])
-    until(lambda: not exists(client, ids["delivered"]), meanwhile=client._backend.store.purge)
+    expiring = [ids["delivered"], ids["cancelled"]]
+    until(lambda: not any(exists(client, job_id) for job_id in expiring), meanwhile=client._backend.store.purge)
     # The key is remembered only for ``keep``.
     until(lambda: not client.submit_job(**payment).get("duplicate"), meanwhile=client._backend.store.purge)
     assert ["failed", "undelivered", "being delivered"] == [name for name in jobs if exists(client, ids[name])]
