@@ -176,14 +176,28 @@ def store_server(_shared_server: RedisServer) -> RedisServer:
     return _shared_server
 
 
+@pytest.fixture(autouse=True)
+def _patient_ledger(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Keep the ledger from taking a stall of a busy machine for an outage, unless the test may cause one."""
+    has_mark = any(request.node.get_closest_marker(name) for name in ("outage", "timed", "extended"))
+    with pytest.MonkeyPatch.context() as patch:
+        if not has_mark and "own_server" not in request.fixturenames:
+            _make_ledger_patient(patch)
+        yield
+
+
+def _make_ledger_patient(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr("ezthrottle_provider.ledger.ledger._TIMEOUT_S", 20.0)
+    patch.setattr("ezthrottle_provider.ledger.patience._MIN_TIMEOUT_S", 20.0)
+
+
 @pytest.fixture
 def patient_sync(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep providers, dashboards and commands from taking a stall of a busy machine for an outage of Redis."""
     for name in ("_MIN_TIMEOUT_S", "_MAX_TIMEOUT_S"):
         monkeypatch.setattr(f"ezthrottle_provider.redis_client.server_connection.{name}", 20.0)
     monkeypatch.setattr("ezthrottle_provider.cli.common.redis._TIMEOUT_S", 20.0)
-    monkeypatch.setattr("ezthrottle_provider.ledger.ledger._TIMEOUT_S", 20.0)
-    monkeypatch.setattr("ezthrottle_provider.ledger.patience._MIN_TIMEOUT_S", 20.0)
+    _make_ledger_patient(monkeypatch)
 
 
 @pytest.fixture(scope="session")

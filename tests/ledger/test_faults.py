@@ -7,7 +7,7 @@ import sqlite3
 import subprocess
 import sys
 import time
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 
 import pytest
 import trio
@@ -19,7 +19,7 @@ from testsupport.inbound.asgi_calls import Exchange, hello
 from testsupport.inbound.usage_rows import read_file, usage_of
 from testsupport.redis_servers import Proxy
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.outage]
 
 
 def answer(environ, start_response):
@@ -60,17 +60,17 @@ class Worker:
 
     def stored(self):
         """Return the count and the usage of acme, once the store can be used."""
+        quotas = self.provider.runtime.accounting.quotas
+        found = []
 
-        def is_up():
-            try:
-                self.provider.runtime.accounting.quotas.ledger.flush()
-            except StoreError:
-                return False
-            return True
+        def read():
+            with suppress(StoreError):
+                quotas.ledger.flush()
+                rows = [row.requests for row in usage_of(quotas) if row.customer == "id:acme"]
+                found.append((self.provider.usage("acme")[0].used, sum(rows)))
 
-        until(is_up)
-        rows = [row.requests for row in usage_of(self.provider.runtime.accounting.quotas) if row.customer == "id:acme"]
-        return self.provider.usage("acme")[0].used, sum(rows)
+        until(lambda: found, meanwhile=read)
+        return found[0]
 
 
 @pytest.fixture
