@@ -7,6 +7,7 @@ import sys
 from contextlib import ExitStack
 
 import httpx
+import psutil
 import pytest
 
 from testsupport.helpers import until
@@ -46,6 +47,9 @@ def test_the_later_app_starts_only_with_a_namespace(configure, own_server, monke
         for namespace in ("blog", "default"):
             monkeypatch.setenv("EZTHROTTLE_NAMESPACE", namespace)
             assert "" == error_at_start(configure("blog"))
+        # The status of an idle worker that is killed lasts for a minute.
+        shop.process.terminate()
+        until(lambda: psutil.STATUS_ZOMBIE == shop.process.status())
 
     monkeypatch.delenv("EZTHROTTLE_NAMESPACE")
     until(lambda: not error_at_start(configure("blog")))
