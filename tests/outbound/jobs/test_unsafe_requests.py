@@ -78,14 +78,15 @@ def test_a_fallback_follows_a_5xx_only_if_it_names_it(client, destination, backu
     assert ("outcome_unknown", sent) == (result.reason, len(backup.calls))
 
 
-@pytest.mark.parametrize(("status", "expected"), [(200, (200, 1)), (402, (200, 2)), (500, (500, 1))])
+@pytest.mark.parametrize(("status", "expected"), [(200, ("", 1)), (402, ("", 2)), (500, ("outcome_unknown", 1))])
 def test_a_post_waits_for_its_fallback_and_goes_on_if_that_has_not_acted(client, destination, backup, status, expected):
     destination.responses.append(rejection(0.1))
     began_at = time.monotonic()
     backup.always = respond_when(lambda: time.monotonic() > began_at + 1, status)
     fallback = {"url": backup.url, "method": "POST", "trigger": {"codes": [429]}}
     result = client.queue_and_wait(destination.url, **POST, fallback_job=fallback)
-    assert expected == (result.status_code, len(destination.calls))
+    assert expected == (result.reason, len(destination.calls))
+    assert (status != 500) == result.ok
     assert all(call.at > began_at + 1 for call in destination.calls[1:])
 
 
