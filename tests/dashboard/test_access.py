@@ -11,6 +11,7 @@ from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
+from statistics import fmean
 
 import pytest
 from click.testing import CliRunner
@@ -328,8 +329,11 @@ def test_the_page_of_a_customer_has_its_last_hour() -> None:
         r'"requests" class="number">(\d+)<.*?>(\d+) ms<.*?>(\d+) %<',
         customer_page(simulation.provider.page()).body.decode(),
     )
-    assert pytest.approx(800, rel=0.02) == sum(int(row[0]) for row in rows)
-    assert {("49", "100"), ("50", "100"), ("51", "100")} >= {row[1:] for row in rows}
+    requests = [int(row[0]) for row in rows]
+    assert pytest.approx(800, rel=0.02) == sum(requests)
+    # The periods follow the time of day, so the first and the last may have few requests.
+    assert pytest.approx(50, abs=1) == fmean([int(row[1]) for row in rows], weights=requests)
+    assert {"100"} == {row[2] for row in rows}
 
 
 def test_a_pause_rejects_only_the_customers_waiting_requests() -> None:
