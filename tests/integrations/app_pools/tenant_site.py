@@ -18,6 +18,7 @@ from django_ezthrottle import forecasts
 from django_ezthrottle.conf import provider
 from django_ezthrottle.decorators import exempt, policy
 from ezthrottle_provider import nested_headers, set_customer
+from ezthrottle_provider.ledger import file_store, ledger
 from ezthrottle_provider.testing import FakeClock
 
 OURS = "django_ezthrottle.middleware.FairQueueMiddleware"
@@ -176,6 +177,8 @@ def configure():
     )
     # On a busy machine, the first requests of a burst may take longer than the others wait for them.
     forecasts._MAX_SCOUTING_S = 60.0
+    # Likewise a read of a used-up quota, without which a request queues before it is rejected.
+    file_store._LOCK_WAIT_S = ledger._FRESH_S = 60.0
 
 
 def wsgi():
