@@ -218,7 +218,10 @@ def test_a_standalone_dashboard_sums_up_all_workers_and_its_actions_reach_them(o
     details = source.customer("id:7")
     assert [(4, 1), (4, 1)] == [(chart[0].running, chart[0].waiting) for chart in view.charts]
     assert (8, 2, 8) == (view.running, view.waiting, view.slots)
-    assert [(8, 2, 1.0)] == [(row.in_flight, row.waiting, row.use) for row in details.pools]
+    [row] = details.pools
+    assert (8, 2) == (row.in_flight, row.waiting)
+    # The load is a mean, and includes the time before the requests if a worker has taken a second sample.
+    assert 0 < row.use == pytest.approx(row.load / 8)
     assert "[b]Acme" == source.name_of("id:7")
     assert "[b]Acme (id:7)" in CliRunner().invoke(main, ["status", "--redis-url", own_server.url]).output
 
