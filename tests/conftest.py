@@ -197,6 +197,7 @@ def patient_sync(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("_MIN_TIMEOUT_S", "_MAX_TIMEOUT_S"):
         monkeypatch.setattr(f"ezthrottle_provider.redis_client.server_connection.{name}", 20.0)
     monkeypatch.setattr("ezthrottle_provider.cli.common.redis._TIMEOUT_S", 20.0)
+    monkeypatch.setattr("ezthrottle_provider.sharing.connect._PATIENCE_S", 20.0)
     _make_ledger_patient(monkeypatch)
 
 

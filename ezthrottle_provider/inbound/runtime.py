@@ -310,7 +310,9 @@ class Runtime:
 
         self._flood_sharing.use_redis(member.thread, controls.messages)
         self.redis.attach(member, store)
-        quotas.storage.use_redis(member.new_client, member.for_requests(), names, scope=controls.app.scope)
+        quotas.storage.use_redis(
+            member.new_client, member.for_requests(), names, scope=controls.app.scope, new_reader=member.new_reader
+        )
         self.roster_link.use_redis(member.for_reports, names)
         self._pool_limits.apply_total(current.config)
         if self.lifecycle.started:

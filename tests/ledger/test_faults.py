@@ -188,6 +188,19 @@ def test_a_count_that_redis_has_lost_is_restored_by_a_worker_that_has_seen_it(wo
     assert 3 == worker.get(9)
 
 
+def test_a_report_waits_longer_for_redis_than_a_request(workers, proxy, monkeypatch):
+    monkeypatch.setattr("ezthrottle_provider.sharing.connect._PATIENCE_S", 20.0)
+    worker = workers(redis_url=proxy.url)
+    worker.get(3)
+    assert (3, 3) == worker.stored()
+
+    store = worker.provider.runtime.accounting.quotas.ledger.store
+    proxy.latency_s = 0.5
+    with store.history() as history:
+        customers, _ = history.survey(history.months())
+    assert ["id:acme"] == list(customers)
+
+
 @pytest.mark.usefixtures("patient_sync")
 @pytest.mark.parametrize(("quota", "most"), [("1/year", 20), (None, 20), ("1000/year", None)])
 def test_only_a_request_that_may_be_served_under_a_quota_asks_redis(

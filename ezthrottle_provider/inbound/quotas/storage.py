@@ -71,7 +71,13 @@ class Storage:
         self._usage_db = file_of(config) if config.usage_db else None
 
     def use_redis(
-        self, new_client: Callable[[], RedisClient], client: RedisClient, names: KeyNames, *, scope: str
+        self,
+        new_client: Callable[[], RedisClient],
+        client: RedisClient,
+        names: KeyNames,
+        *,
+        scope: str,
+        new_reader: Callable[[], RedisClient] | None = None,
     ) -> None:
         """``scope`` tells this Redis and namespace from others."""
         # An app without Redis may have no redis-py.
@@ -82,7 +88,7 @@ class Storage:
         place = InboundConfig(state_dir=self._config.state_dir, namespace=self._config.namespace)
         file = (lambda: None) if THIS_SERVER.is_dispatcher else partial(_file_beside_redis, place, self._usage_db)
         spool = Spool(lambda: (path := file()) and Path(f"{path}-unsent-{scope}"))
-        self.ledger.use(RedisStore(new_client, client, names, spool=spool, file=file))
+        self.ledger.use(RedisStore(new_client, client, names, new_reader=new_reader, spool=spool, file=file))
         self.is_chosen = True
         self.file = None
 
