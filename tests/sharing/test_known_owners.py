@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
 
@@ -132,7 +131,7 @@ def test_requests_that_wait_under_the_address_count_for_the_customer(providers: 
     hashed = send(new, 30).key
     if is_known:
         old.runtime.identity.directory.remember_id(Customer("acme"))
-        old.runtime.identity.directory.key_owners.record_owner(hashed, "id:acme", time.monotonic())
+        old.runtime.identity.directory.key_owners.record_owner(hashed, "id:acme", old.runtime.gate.clock())
         send(old, 1)
 
     texts = {"new": status_of(new, "new"), "old": status_of(old, "old")}
