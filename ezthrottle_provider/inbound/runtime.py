@@ -311,7 +311,11 @@ class Runtime:
         self._flood_sharing.use_redis(member.thread, controls.messages)
         self.redis.attach(member, store)
         quotas.storage.use_redis(
-            member.new_client, member.for_requests(), names, scope=controls.app.scope, new_reader=member.new_reader
+            member.new_client,
+            member.for_requests(),
+            names,
+            scope=controls.app.scope,
+            new_report_client=member.new_report_client,
         )
         self.roster_link.use_redis(member.for_reports, names)
         self._pool_limits.apply_total(current.config)

@@ -48,7 +48,7 @@ _TIDY_EVERY_S: Final = 600.0  # each batch of a worker of 0.9.0 lets its month e
 class RedisStore:
     """Implements ``Store``. ``new_client`` returns a client of its own, and ``client`` is for all but steps.
 
-    ``new_reader`` replaces ``new_client`` for a report, which may wait longer than a request.
+    ``history`` takes its client from ``new_report_client``, if given, since it may wait longer than a request.
     ``file`` returns the path that the ledger would have without Redis. What that file has is added to Redis.
     """
 
@@ -62,12 +62,12 @@ class RedisStore:
         client: RedisClient,
         names: KeyNames,
         *,
-        new_reader: Callable[[], RedisClient] | None = None,
+        new_report_client: Callable[[], RedisClient] | None = None,
         spool: Spool | None = None,
         file: Callable[[], Path | None] = lambda: None,
     ) -> None:
         self._new_client = new_client
-        self._new_reader = new_reader or new_client
+        self._new_report_client = new_report_client or new_client
         self._client = client
         self._names = names
         self._spool = spool
@@ -165,7 +165,7 @@ class RedisStore:
 
     @contextmanager
     def history(self) -> Iterator[History]:
-        with _as_store_error(), closing(self._new_reader()) as client:
+        with _as_store_error(), closing(self._new_report_client()) as client:
             yield redis_report.RedisHistory(client, self._names, file_gaps(client, self._names, self._file()))
 
     def set_aside(self, step: Step) -> bool:

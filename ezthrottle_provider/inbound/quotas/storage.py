@@ -77,7 +77,7 @@ class Storage:
         names: KeyNames,
         *,
         scope: str,
-        new_reader: Callable[[], RedisClient] | None = None,
+        new_report_client: Callable[[], RedisClient] | None = None,
     ) -> None:
         """``scope`` tells this Redis and namespace from others."""
         # An app without Redis may have no redis-py.
@@ -88,7 +88,8 @@ class Storage:
         place = InboundConfig(state_dir=self._config.state_dir, namespace=self._config.namespace)
         file = (lambda: None) if THIS_SERVER.is_dispatcher else partial(_file_beside_redis, place, self._usage_db)
         spool = Spool(lambda: (path := file()) and Path(f"{path}-unsent-{scope}"))
-        self.ledger.use(RedisStore(new_client, client, names, new_reader=new_reader, spool=spool, file=file))
+        store = RedisStore(new_client, client, names, new_report_client=new_report_client, spool=spool, file=file)
+        self.ledger.use(store)
         self.is_chosen = True
         self.file = None
 
