@@ -14,11 +14,12 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-__all__ = ["FIRST", "LATEST", "environment_of", "run", "source_of"]
+__all__ = ["BEFORE_LEDGER", "FIRST", "LATEST", "environment_of", "run", "source_of"]
 
 ROOT = Path(__file__).resolve().parents[1]
 FIRST = "c4fe2bd"  # the first commit whose stored data must open
-LATEST = "1293f01"  # its programs must keep working, and its workers run beside today's
+BEFORE_LEDGER = "1293f01"  # the last whose workers counted for themselves; its files need a migration
+LATEST = "2583c14"  # its programs must keep working, and its workers run beside today's
 
 
 def source_of(commit: str) -> Path:

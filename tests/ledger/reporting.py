@@ -22,7 +22,7 @@ from ezthrottle_provider.redis_client.client import RedisClient
 from ezthrottle_provider.redis_client.key_names import KeyNames
 from testsupport.inbound.usage_rows import ledger_row
 from testsupport.redis_servers import OwnServer, find_server
-from testsupport.releases import LATEST
+from testsupport.releases import BEFORE_LEDGER
 
 ENDS = time.time() + 86_400
 MONTH = time.strftime("%Y-%m", time.gmtime())
@@ -114,7 +114,7 @@ def fleet(fleet_on, durable):
 
 def serve_as_release(path, requests, account="id:acme", *, has_plan=True):
     if not Path(path).exists():
-        unpack(RELEASED / LATEST / "sqlite", Path(path))
+        unpack(RELEASED / BEFORE_LEDGER / "sqlite", Path(path))
         for table in ("usage", "quotas", "plans"):
             execute(path, f"DELETE FROM ezthrottle_{table}")
 

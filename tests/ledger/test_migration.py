@@ -15,7 +15,7 @@ from ezthrottle_provider.ledger.file_store import FileStore
 from ezthrottle_provider.ledger.ledger import Ledger
 from ezthrottle_provider.ledger.steps import Entry, Step
 from testsupport.inbound.usage_rows import Row, ledger_row, read_file
-from testsupport.releases import LATEST
+from testsupport.releases import BEFORE_LEDGER
 
 from .reporting import FOLDERS, RELEASED, execute, unpack
 
@@ -30,7 +30,7 @@ def read_count(ledger: Ledger, account: str, label: str) -> float:
 
 @pytest.fixture
 def file(tmp_path: Path) -> Path:
-    return unpack(RELEASED / LATEST / "sqlite", tmp_path / "usage.db")
+    return unpack(RELEASED / BEFORE_LEDGER / "sqlite", tmp_path / "usage.db")
 
 
 @pytest.mark.parametrize("folder", FOLDERS, ids=lambda folder: f"{folder.parent.name}/{folder.name}")

@@ -12,4 +12,5 @@ Each folder has the stored data of the commit that it is named after:
 * 0.7.0: ``71340a4``
 * 0.8.0: ``64f175d``
 * 0.9.0: ``1293f01``
+* 0.10.0: ``2583c14``
 """

@@ -25,7 +25,7 @@ CLIENT_ROUTES: Final = (
     *("POST /client/jobs/{job_id}/cancel", "POST /client/jobs/{job_id}/retry", "GET /client/destinations"),
     *("GET /client/webhook-secret", "POST /client/webhook-secret", "PUT /client/webhook-secret"),
     *("DELETE /client/webhook-secret", "GET /openapi.json", "POST /client/release", "GET /metrics", "GET /-/queue/"),
-    *("POST /client/v2/jobs", "POST /client/jobs/{job_id}/settle", "POST /client/forget", "POST /client/cancel"),
+    *("POST /client/jobs/{job_id}/settle", "POST /client/forget", "POST /client/cancel"),
     *("POST /client/statuses", "POST /client/resume"),
 )
 """Routes that the OpenAPI document leaves out. Released clients, monitoring and browsers call them."""

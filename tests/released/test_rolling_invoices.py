@@ -19,6 +19,7 @@ from ezthrottle_provider import Customer, Provider, WSGIFairQueue
 from testsupport.helpers import until
 from testsupport.inbound.usage_rows import read_file
 from testsupport.redis_servers import OwnServer, redis_sentinel
+from testsupport.releases import BEFORE_LEDGER, LATEST, source_of
 
 from .containers import Container, Site
 from .programs import TODAY
@@ -98,7 +99,7 @@ def test_a_deploy_on_one_file_counts_each_request_once(site: Site, released: Pat
     new = deploy(site, released, ("volume", "volume"), ("volume", "volume"))
     assert len(site.served) + 1 == site.ask(new.url)
     assert (len(site.served), "") == site.billed("--db", "volume/usage.db")
-    assert 0 < site.billed("--db", "volume/usage.db", version=released)[0] < len(site.served)
+    assert len(site.served) == site.billed("--db", "volume/usage.db", version=released)[0]
 
 
 @pytest.mark.parametrize("lock", ["BEGIN", "BEGIN IMMEDIATE", "BEGIN EXCLUSIVE"])
@@ -120,15 +121,10 @@ def test_a_deploy_on_one_redis_counts_each_request_once(site: Site, released: Pa
     new = deploy(site, released, ("volume", "volume"), ("discarded", "fresh"))
     assert len(site.served) + 1 == site.ask(new.url)
     assert (len(site.served), "") == site.billed()
-
-    for disk in ("volume", "discarded"):
-        site.import_file(f"{disk}/usage.db")
-    assert len(site.served) + 1 == site.ask(new.url)
-    assert (len(site.served), "") == site.billed()
-    assert 0 < site.billed(version=released)[0] < len(site.served)
+    assert len(site.served) == site.billed(version=released)[0]
 
 
-def test_without_usage_db_the_counts_go_on_and_the_usage_begins(site: Site, released: Path) -> None:
+def test_without_usage_db_the_counts_and_the_usage_go_on(site: Site, released: Path) -> None:
     old = site.start(released)
     new = site.start(TODAY)
     for _ in range(20):
@@ -136,7 +132,7 @@ def test_without_usage_db_the_counts_go_on_and_the_usage_begins(site: Site, rele
         site.ask(new.url)
     old.stop()
     assert 41 == site.ask(new.url)
-    assert (21, "") == site.billed()
+    assert (41, "") == site.billed()
 
 
 def test_a_deploy_that_also_moves_to_redis_counts_each_request_once(site: Site, released: Path) -> None:
@@ -145,7 +141,9 @@ def test_a_deploy_that_also_moves_to_redis_counts_each_request_once(site: Site, 
     assert len(site.served) + 1 == site.ask(new.url)
 
 
-def test_a_new_worker_delivers_what_an_old_one_has_left_in_an_outage(site: Site, released: Path) -> None:
+@pytest.mark.parametrize("commit", [BEFORE_LEDGER, LATEST])
+def test_a_new_worker_delivers_what_an_old_one_has_left_in_an_outage(site: Site, commit: str) -> None:
+    released = source_of(commit)
     old = site.start(released, "volume")
     site.ask(old.url, 5)
     until(lambda: site.billed()[0] == 5)

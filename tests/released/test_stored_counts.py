@@ -8,17 +8,18 @@ from pathlib import Path
 
 import pytest
 
-from testsupport.releases import LATEST, source_of
+from testsupport.releases import BEFORE_LEDGER, LATEST, source_of
 
 from .containers import QUOTA, Site
 from .programs import TODAY
 
-RELEASES = "c4fe2bd d84a26c af22e2c bd17b68 0ba4179 d47792c 125812f 71340a4 64f175d 1293f01".split()
+RELEASES = "c4fe2bd d84a26c af22e2c bd17b68 0ba4179 d47792c 125812f 71340a4 64f175d 1293f01 2583c14".split()
 WITH_CREDITS = RELEASES[1:]
 WITH_KEYS = RELEASES[7:]
 
 every_release = pytest.mark.parametrize(
-    "commit", [pytest.param(commit, marks=() if commit == LATEST else pytest.mark.extended) for commit in RELEASES]
+    "commit",
+    [pytest.param(one, marks=() if one in (BEFORE_LEDGER, LATEST) else pytest.mark.extended) for one in RELEASES],
 )
 
 
@@ -76,9 +77,10 @@ def test_other_kinds_of_quotas_go_on(site: Site, released: Path, has_redis: bool
     assert 6 == site.ask(site.start(TODAY, "volume").url)
 
 
-def test_keys_go_on_without_a_secret(site: Site) -> None:
+@pytest.mark.parametrize("commit", [BEFORE_LEDGER, LATEST])
+def test_keys_go_on_without_a_secret(site: Site, commit: str) -> None:
     del site.options["redis_url"], site.options["secret"]
-    check_today(site, LATEST, use_release(site, LATEST), "--db", "volume/usage.db")
+    check_today(site, commit, use_release(site, commit), "--db", "volume/usage.db")
 
 
 @every_release
@@ -104,17 +106,18 @@ def test_a_file_moves_to_redis_once_whatever_copies_are_imported(site: Site, com
 @pytest.mark.parametrize("options", [(), ("--name", "web")])
 def test_an_import_by_the_release_is_completed_and_not_repeated(site: Site, options: tuple[str, ...]) -> None:
     redis_url = site.options.pop("redis_url")
-    used = use_release(site, LATEST)
+    used = use_release(site, BEFORE_LEDGER)
     shutil.copy(site.folder / "volume/usage.db", site.folder / "copy.db")
-    site.import_file("copy.db", "--name", "web", version=source_of(LATEST))
+    site.import_file("copy.db", "--name", "web", version=source_of(BEFORE_LEDGER))
 
     site.options["redis_url"] = redis_url
     for file in ("volume/usage.db", "copy.db"):
         site.import_file(file, *options)
-    check_today(site, LATEST, used)
+    check_today(site, BEFORE_LEDGER, used)
 
 
-def test_a_backup_adds_nothing_to_what_the_workers_of_the_release_have_sent(site: Site, released: Path) -> None:
+def test_a_backup_adds_nothing_to_what_the_workers_of_the_release_have_sent(site: Site) -> None:
+    released = source_of(BEFORE_LEDGER)
     redis_url = site.options.pop("redis_url")
     old = site.start(released, "volume")
     site.client.get(old.url, headers={"x-api-key": "default"})

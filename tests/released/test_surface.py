@@ -18,15 +18,6 @@ from tests.released.names import identifiers_in
 from tests.released.surface import FAILED, Surface, load_surface, surface_of
 
 MISSING: Final = object()
-# The changelog says what has become of each of these warnings.
-RETIRED: Final = [f"W{number:03}" for number in (1, 2, 4, 5, 6, 11, 12, 14, 15, 17, 18, 19, 26, 28, 34, 37, 43, 44, 45)]
-RETIRED.extend(f"W{number:03}" for number in (47, 48, 50, 51, 53, 66, 68, 70))
-RETIRED.append("ezthrottle.W005")
-# Users get a turn from ``Throttle.turn``. The manual has never shown its constructor.
-INTERNAL: Final = (
-    "ezthrottle_provider.Turn: parameter job is gone",
-    "ezthrottle_provider.Turn: parameter call is new and required",
-)
 
 
 @pytest.fixture(scope="module")
@@ -39,8 +30,7 @@ def test_everything_that_the_release_documents_is_still_there(released: Surface)
     today = surface_of(dict(os.environ), names=released["names"])
     failed = today.get(FAILED, {})
     described = {kind: things for kind, things in released.items() if kind in today or not failed}
-    retired = [f"{problem}: this id is gone" for problem in RETIRED]
-    changes = [change for change in breaking_changes(described, today) if change not in (*retired, *INTERNAL)]
+    changes = list(breaking_changes(described, today))
     assert not (changes or failed), "\n".join(["", *changes, *failed])
 
 
