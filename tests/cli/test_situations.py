@@ -44,8 +44,8 @@ queued = WSGIFairQueue(view, provider=provider)
 def app(environ, start_response):
     if environ["PATH_INFO"] != "/state":
         return queued(environ, start_response)
-    # A provider of 0.9.0 has no runtime. In both, an operator's limit adds its customer to the config.
-    current, limited = provider.runtime.current if hasattr(provider, "runtime") else provider, provider.config.customers
+    # An operator's limit adds its customer to the config.
+    current, limited = provider.runtime.current, provider.config.customers
     facts = {"off": current.is_off, "paused": current.paused, "limited": limited}
     start_response("200 OK", [])
     return [" ".join([os.getcwd(), *(name for name, value in facts.items() if value)]).encode()]

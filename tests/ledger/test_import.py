@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gzip
 import json
 import shutil
 import sqlite3
@@ -39,7 +40,7 @@ OUTBOX = f"""CREATE TABLE ezthrottle_unsent ({COUNTS}, PRIMARY KEY (month, custo
     CREATE TABLE ezthrottle_batches (namespace, sender, month, number, saved_at, counted_at, counts)"""
 
 
-def send_as_release(fleet, path, *, sent, left=0, saved_at=0.0):
+def send_as_release(fleet, path, *, sent, left=0):
     """Serve requests as a worker of 0.9.0 with Redis does. Redis has not got the ``left`` ones."""
     serve_as_release(path, sent + left)
     with closing(sqlite3.connect(path)) as db:
@@ -49,7 +50,7 @@ def send_as_release(fleet, path, *, sent, left=0, saved_at=0.0):
         "old",
         MONTH,
         2,
-        saved_at,
+        0.0,
         time.time(),
         json.dumps([[MONTH, "id:acme", "pro", left]]),
     )
@@ -90,7 +91,7 @@ def test_a_file_and_its_copies_are_imported_once(fleet, write):
     assert "first.db: 30 requests added\n" == add("first.db")
     assert all("no requests" in add(*again) for again in [["first.db", "--name", "a"], ["second.db"], ["web.db"]])
 
-    write("web.db", 5)
+    serve_from_file("web.db", 5)
     assert "web.db: 5 requests added\n" == add("web.db")
     add("first.db")
     fleet.worker("web.db")
@@ -131,7 +132,9 @@ def test_files_without_plans_are_told_apart_by_their_usage_or_by_their_names(fle
 def test_a_copy_of_a_recorded_file_is_recognised(fleet, monkeypatch, folder):
     monkeypatch.setattr("ezthrottle_provider.ledger.importing.is_kept", lambda month, now: True)
     added = [add(unpack(folder, Path(copy)).name) for copy in ("a.db", "b.db")]
-    assert ["a.db: 20 requests added\n", "b.db: no requests added\n"] == added
+    recorded = json.loads(gzip.decompress((folder / "recorded.json.gz").read_bytes()))
+    requests = sum(row["requests"] for row in recorded["inbound_usage"])
+    assert [f"a.db: {requests} requests added\n", "b.db: no requests added\n"] == added
 
 
 def test_credits_and_plans_come_along(fleet):
@@ -149,10 +152,10 @@ def test_credits_and_plans_come_along(fleet):
 
 def test_a_worker_picks_up_what_old_workers_still_write(fleet, monkeypatch):
     monkeypatch.setattr("ezthrottle_provider.ledger.redis_store._LOOK_EVERY_S", -1e9)
-    serve_as_release("usage.db", 10)
+    serve_from_file("usage.db", 10)
     worker = fleet.worker("usage.db")
     serve(worker, 1)
-    serve_as_release("usage.db", 5)
+    serve_from_file("usage.db", 5)
     worker.store.maintain(time.time())
     assert (16, 16) == totals(fleet)
 
@@ -186,13 +189,6 @@ def test_a_file_that_0_9_0_has_sent_gets_no_warning_but_is_a_part_itself(fleet):
 
     Path("ezthrottle.toml").write_text('[inbound]\nusage_db = "usage.db"\n')
     assert "has used Redis" in fleet.billed()[1]
-
-
-def test_counts_that_a_worker_of_0_9_0_is_about_to_send_are_left_to_it(fleet):
-    send_as_release(fleet, "usage.db", sent=10, left=3, saved_at=time.time() + 3)
-    fleet.worker("usage.db")
-    count_as_release(fleet, 3)
-    assert (13, 13) == totals(fleet)
 
 
 def test_requests_do_not_wait_for_a_large_file(fleet, monkeypatch):

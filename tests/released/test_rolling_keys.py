@@ -37,7 +37,7 @@ def test_both_versions_count_a_key_together_in_redis(site: Site, released: Path)
     assert [200, 200, 200, 429, 429] == log_in(site, old, new, old, new, old)
 
 
-def test_what_an_old_worker_counts_after_the_migration_of_its_file_is_added_once(site: Site, released: Path) -> None:
+def test_both_versions_count_a_key_together_in_a_file(site: Site, released: Path) -> None:
     del site.options["redis_url"]
     old, new = (site.start(version, "volume") for version in (released, TODAY))
     assert [200, 200, 200, 429] == log_in(site, old, new, old, new)

@@ -15,10 +15,10 @@ from ezthrottle_provider import Provider
 
 provider = Provider(state_dir=sys.argv[1])
 provider.pause("ip:192.0.2.1")
-while not provider.is_off:
-    provider.gate.tick()
+while not provider.runtime.current.is_off:
+    provider.runtime.gate.ticks.tick()
     time.sleep(0.02)
-print("is off, and has paused", *sorted(provider.paused))
+print("is off, and has paused", *sorted(provider.runtime.current.paused))
 provider.on()
 time.sleep(600)
 """

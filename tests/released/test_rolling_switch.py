@@ -19,11 +19,11 @@ import sys, time
 from ezthrottle_provider import Provider
 
 provider = Provider(redis_url=sys.argv[1], secret="s" * 32)
-runtime = getattr(provider, "runtime", provider)  # a provider of 0.9.0 is all its parts
-getattr(runtime, "lifecycle", provider).start_blocking()
+runtime = provider.runtime
+runtime.lifecycle.start_blocking()
 while True:
-    getattr(runtime.gate, "ticks", runtime.gate).tick()
-    print("off" if getattr(runtime, "current", provider).is_off else "on")
+    runtime.gate.ticks.tick()
+    print("off" if runtime.current.is_off else "on")
     time.sleep(0.02)
 """
 

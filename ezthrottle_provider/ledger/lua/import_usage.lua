@@ -38,7 +38,4 @@ end
 
 redis.call('HSET', usage, unpack(words))
 redis.call('SADD', KEYS[2], ARGV[1])
--- Releases up to 0.9.0 let the usage expire, and so let Redis evict it.
-redis.call('PERSIST', usage)
-redis.call('PERSIST', KEYS[2])
 return added

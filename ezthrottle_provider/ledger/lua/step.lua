@@ -253,13 +253,7 @@ local function add_row(i, sign, counters)
     end
   end
   if #words > 0 then redis.call('HSET', key, unpack(words)) end
-
-  -- Releases up to 0.9.0 let the usage expire, and so let Redis evict it.
-  if not found[1] or last == 0 or number % 64 == 0 then
-    redis.call('SADD', KEYS[2], months[i])
-    redis.call('PERSIST', key)
-    redis.call('PERSIST', KEYS[2])
-  end
+  if not found[1] or last == 0 then redis.call('SADD', KEYS[2], months[i]) end
 end
 
 -- Returns the periods that refuse a pin, by its label.
