@@ -9,8 +9,6 @@ part of the app's limit for each user, and one queue for all.
     python -m loadtests.bench_account_limits [--quick]
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from contextlib import ExitStack

@@ -36,8 +36,6 @@ must win by more than that. ``--against COMMIT`` judges another commit, and comp
     python -m loadtests.bench_auto_limit_simulated [--seeds 200] [--rows day fleet/ample] [--against HEAD~1]
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 from dataclasses import dataclass, field

@@ -10,8 +10,6 @@ the peers in ``build/``. It needs Linux.
     python -m loadtests.bench_breadth [--only jobs] [--stores Redis] [--seed 7]
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

@@ -9,8 +9,6 @@ The bound is on the ratio of the two times, from which the processor's speed can
     python -m loadtests.bench_checkout
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

@@ -9,8 +9,6 @@ and the CPU time of a request, once all are waiting.
     python -m loadtests.bench_client_mode
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -11,8 +11,6 @@ peer is the same calm traffic without statements and under a fixed limit, where 
     python -m loadtests.bench_containers [--quick]
 """
 
-from __future__ import annotations
-
 import logging
 from dataclasses import dataclass, replace
 from typing import Final

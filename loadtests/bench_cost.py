@@ -20,8 +20,6 @@ those inside scripts.
     python -m loadtests.bench_cost [--quick] [--only Flask]
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field

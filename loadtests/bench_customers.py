@@ -10,8 +10,6 @@ control, the handler also sorts a list of all customers.
     python -m loadtests.bench_customers [--quick] [--redis] [--customers 1000 200000]
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import multiprocessing

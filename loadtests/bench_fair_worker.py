@@ -13,8 +13,6 @@ worker, with the same app and middleware. The two alternate, and the medians are
     python -m loadtests.bench_fair_worker [--quick]
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

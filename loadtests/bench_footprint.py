@@ -8,8 +8,6 @@ scripts count too. The control is the same worker while it gets a request each s
     python -m loadtests.bench_footprint [--quick]
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -5,8 +5,6 @@ streams in 120 MB, loses no slot to clients that leave at random, and relays 200
 The regression bounds allow for the spread between runs: a fifth, mostly in the small figure of nginx.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

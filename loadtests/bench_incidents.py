@@ -33,8 +33,6 @@ Trials run side by side to save time. Only those of ``firehose`` run alone, beca
     python -m loadtests.bench_incidents [--incidents exports stuck] [--servers sync-workers]
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor

@@ -11,8 +11,6 @@ things. That period is measured separately: the longest wait of a quiet request 
     python -m loadtests.bench_isolation [--quick] [--cases waitress-flask gevent-flask]
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from statistics import median
 from typing import Final, Literal

@@ -13,8 +13,6 @@ missing in a trial of this version or of a peer fails the run. The first run ins
     python -m loadtests.bench_jobs [--quick] [--pairs 21]
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Sequence

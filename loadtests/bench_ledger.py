@@ -12,8 +12,6 @@ is one of 10,000. Each worker is a process that does nothing else.
     python -m loadtests.bench_ledger [--quick]
 """
 
-from __future__ import annotations
-
 import asyncio
 import multiprocessing
 import random

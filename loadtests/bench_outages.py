@@ -32,8 +32,6 @@ as the manual advises, and must then be contained.
     python -m loadtests.bench_outages [--outages exports locked] [--stacks fastapi-def]
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Collection, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor

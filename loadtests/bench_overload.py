@@ -8,8 +8,6 @@ the same time. The control is the same API without the middleware, at the same l
     python -m loadtests.bench_overload [--quick]
 """
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from dataclasses import dataclass
 from itertools import chain

@@ -10,8 +10,6 @@ if a response takes longer than twice the slowest did, plus 0.25 s (``testsuppor
     python -m loadtests.bench_random_apps [--first-seed 10000] [--seeds 500]
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 from concurrent.futures import ProcessPoolExecutor

@@ -10,8 +10,6 @@ rate.
     python -m loadtests.bench_rate_limits [--quick]
 """
 
-from __future__ import annotations
-
 import gc
 import logging
 import os

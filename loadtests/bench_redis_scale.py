@@ -15,8 +15,6 @@ and the figures are for each second of these clocks. If Redis counts too few wor
     python -m loadtests.bench_redis_scale [--quick] [--workers 300 --rps 50]
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

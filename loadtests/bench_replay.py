@@ -6,8 +6,6 @@ and 30 % in 95 %; where a log cannot tell, it must say so.
     python -m loadtests.bench_replay [--seeds SEED...]
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import random

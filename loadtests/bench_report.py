@@ -8,8 +8,6 @@
     python -m loadtests.bench_report [--quick]
 """
 
-from __future__ import annotations
-
 import time
 from contextlib import closing
 from dataclasses import dataclass

@@ -10,8 +10,6 @@ For the budget, three job workers on Redis, or one on SQLite, have a backlog und
     python -m loadtests.bench_shared_limits [--quick]
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

@@ -9,8 +9,6 @@ control is the rate that the other customer is told. Each figure is the median o
     python -m loadtests.bench_shares [--quick]
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import groupby

@@ -11,8 +11,6 @@ that calls Redis for each request.
     python -m loadtests.bench_sharing [--quick] [--servers gthread-flask]
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from contextlib import ExitStack
 from dataclasses import dataclass, field

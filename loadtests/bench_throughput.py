@@ -8,8 +8,6 @@ headers, 0.1 to 0.3 ms. The control is a semaphore with 7 slots.
     python -m loadtests.bench_throughput [--quick]
 """
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from dataclasses import dataclass
 from statistics import median

@@ -13,8 +13,6 @@ The control is OpenAI's SDK with nothing but its own retries.
     python -m loadtests.bench_tokens [--seconds 180] [--cases streams]
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import multiprocessing

@@ -9,8 +9,6 @@ A job is lost if it ends unserved and without ``outcome_unknown``. The control r
     python -m loadtests.chaos_apis [--seconds 120] [--seed 1]
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import Counter

@@ -8,8 +8,6 @@ The control has a grace period of 1 s.
     python -m loadtests.chaos_deploys [--deploys 3]
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

@@ -9,8 +9,6 @@ a kill. The control of both series is an engine that acknowledges a job before i
     python -m loadtests.chaos_jobs [--quick] [--kills 1000] [--disk-faults 200]
 """
 
-from __future__ import annotations
-
 import json
 import random
 import resource

@@ -8,8 +8,6 @@ controls, because they need different messages.
     python -m loadtests.chaos_page [--seconds 120] [--situations "a flood"]
 """
 
-from __future__ import annotations
-
 import html
 import re
 import time

@@ -8,8 +8,6 @@ control has ``grace = 0``.
     python -m loadtests.chaos_reloads [--quick] [--reloads 10]
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import signal

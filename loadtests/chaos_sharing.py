@@ -8,8 +8,6 @@ without Redis.
     python -m loadtests.chaos_sharing [--quick] [--kills 200] [--faults 30]
 """
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Callable

@@ -8,8 +8,6 @@
     python -m loadtests.chaos_workers [--quick]
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

@@ -11,8 +11,6 @@ Locust's users wait for their responses, so a stall hides the requests that they
 ``bench_isolation`` counts those too.
 """
 
-from __future__ import annotations
-
 import random
 import re
 import sys

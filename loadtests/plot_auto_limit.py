@@ -3,8 +3,6 @@
 python -m loadtests.plot_auto_limit
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

@@ -4,8 +4,6 @@ A run continues where the last one stopped: a script that has passed or failed o
 The exit code is 0 if every script passed or was skipped, 1 if not, and 2 if none matches.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import signal

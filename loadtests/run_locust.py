@@ -9,8 +9,6 @@ Locust's HTML reports are left in ``build/``.
     python -m loadtests.run_locust [--frameworks flask] [--flood-s 60] [--exporter]
 """
 
-from __future__ import annotations
-
 import csv
 import math
 import subprocess

@@ -13,8 +13,6 @@ every thousandth.
     python -m loadtests.soak_inbound [--cycles 120]
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

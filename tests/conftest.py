@@ -1,7 +1,5 @@
 """What every test may use: a port, real servers for what is shared, and one way of running hypothesis."""
 
-from __future__ import annotations
-
 import gc
 import os
 import signal

@@ -6,8 +6,6 @@ slow. The first stage imports neither these nor a file whose ``pytestmark`` has 
 ``SAMPLES``, so that it sees the main job on real servers and finds each fault of ``faults.py``.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

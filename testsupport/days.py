@@ -5,8 +5,6 @@ page, a dashboard, some exports, a sync. Each action is compared with the same a
 flood and without the middleware. It has *stalled* if it takes three times as long plus a second.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from math import inf
 from random import Random

@@ -3,8 +3,6 @@
 python -m testsupport.fleet_judge SERVERS FIRST_SEED SEEDS ROW ...
 """
 
-from __future__ import annotations
-
 import sys
 
 from testsupport.fleets import Layout

@@ -4,8 +4,6 @@ Each worker has a real pool of SQLAlchemy, or none. A statement is a wait for th
 as the adapters time a real one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 from collections import Counter

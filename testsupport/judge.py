@@ -7,8 +7,6 @@ without statements. All of them run in virtual time.
     python -m testsupport.judge ROW SEED ...    prints each verdict as a line of JSON
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import subprocess

@@ -1,7 +1,5 @@
 """Starts a program so that it cannot outlive its test, together with all that it starts."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

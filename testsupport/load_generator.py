@@ -6,8 +6,6 @@ long after its time each was sent, and the longest that its response can have la
 A run in which that is not small has measured the generator, and is invalid rather than failed.
 """
 
-from __future__ import annotations
-
 import math
 import selectors
 import socket

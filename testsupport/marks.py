@@ -1,7 +1,5 @@
 """Divides the parameters of a test between ``make test``, ``make test-system`` and ``make test-extended``."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from itertools import cycle, islice, product
 

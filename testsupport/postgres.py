@@ -1,7 +1,5 @@
 """A real PostgreSQL on loopback, for the tests and benchmarks of the app's pools."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

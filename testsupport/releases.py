@@ -1,7 +1,5 @@
 """The source of a released commit, taken from the history of this checkout, and run beside today's."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Runs servers, such as the gateway, in processes of their own."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import time

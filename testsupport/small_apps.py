@@ -1,7 +1,5 @@
 """Small apps with metrics, each in a real server, for tests of what several apps share."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager

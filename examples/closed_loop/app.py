@@ -4,8 +4,6 @@ Start it:   uvicorn --app-dir examples/closed_loop app:app
 Call it:    python examples/closed_loop/clients.py
 """
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

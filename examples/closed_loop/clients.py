@@ -7,8 +7,6 @@ Every second it prints the responses of each customer, and the number of refused
 and stops after six: meanwhile the others get less.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

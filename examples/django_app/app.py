@@ -8,8 +8,6 @@ Manage it:  python examples/django_app/app.py check --deploy --tag ezthrottle
 X-EZTHROTTLE-RPS is the customer's present rate.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from pathlib import Path

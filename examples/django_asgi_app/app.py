@@ -7,8 +7,6 @@ Try it:     curl -i -H 'authorization: Bearer demo-key-of-ada' http://127.0.0.1:
 A waiting request keeps no thread. The stream releases its slot at its first byte.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

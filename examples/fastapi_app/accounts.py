@@ -1,7 +1,5 @@
 """The `resolve` function of ezthrottle.toml. A real app would look up the key in its database."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from ezthrottle_provider import Customer

@@ -8,8 +8,6 @@ X-EZTHROTTLE-RPS is the customer's current rate. When the API is overloaded, bob
 ada.
 """
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -9,8 +9,6 @@ X-EZTHROTTLE-RPS is the customer's present rate. The last command makes nine req
 allows: some wait, and some are rejected.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from pathlib import Path

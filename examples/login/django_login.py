@@ -6,8 +6,6 @@ Try it:     curl -i -d email=ada@example.com -d password=guess http://127.0.0.1:
 The sixth try gets a 429. So does the eleventh for ada within an hour, whichever address sends it.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from django.conf import settings

@@ -1,7 +1,5 @@
 """The users of the three apps beside this file. A real app has hashes of their passwords in its database."""
 
-from __future__ import annotations
-
 from hmac import compare_digest
 from typing import Final
 

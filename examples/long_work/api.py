@@ -3,8 +3,6 @@
 Start it:   uvicorn --app-dir examples/long_work api:app
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 from starlette.applications import Starlette

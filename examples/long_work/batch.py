@@ -6,8 +6,6 @@ Every record has an idempotency key, so it is accepted only once. After a kill, 
 response had not arrived, or was not yet on the disk.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from urllib.parse import urlsplit

@@ -6,8 +6,6 @@ Stop or kill it at any time and start it again: it continues where it was. A cal
 the same Idempotency-Key, by which an API knows that it is one. To begin from the first step, delete workflow.db.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from typing import Any

@@ -1,7 +1,5 @@
 """The accounts of the three apps beside this file. A real app has them in its database."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from ezthrottle_provider import Customer

@@ -6,8 +6,6 @@ Try it:     curl -i -H 'authorization: Bearer demo-key-of-bob' 'http://127.0.0.1
 RateLimit says how many words are left. bob has ten, so his third request gets a 429.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from accounts import account_of

@@ -8,8 +8,6 @@ Bill it:    python examples/paid_api/invoices.py
 To move to Redis, set EZTHROTTLE_REDIS_URL and EZTHROTTLE_SECRET, and restart. The counts and the usage come along.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 

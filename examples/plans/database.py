@@ -1,7 +1,5 @@
 """The accounts and their plans, in SQLite. Run this file once to create them in the current folder."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from hashlib import sha256

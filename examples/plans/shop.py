@@ -10,8 +10,6 @@ Refund:     python examples/plans/refund.py 1 3
 Ada has ten requests a month, counted from the 15th in Tokyo. Bob's trial has expired.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 

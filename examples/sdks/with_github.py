@@ -5,8 +5,6 @@ Use it:   copy this file, and import it before you create a `Github`
 `Github(seconds_between_requests=None)` turns off PyGithub's own delays, which you no longer need.
 """
 
-from __future__ import annotations
-
 import os
 
 from github.Requester import HTTPRequestsConnectionClass, HTTPSRequestsConnectionClass, Requester

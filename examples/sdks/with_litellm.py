@@ -3,8 +3,6 @@
 Use it:   copy this file, and call `complete` instead of `litellm.completion`
 """
 
-from __future__ import annotations
-
 import json
 import os
 from functools import partial

@@ -6,8 +6,6 @@ All requests of a WebClient go through one method. It is private to slack_sdk, a
 whole request as bytes, so it is repeatable, also with a file.
 """
 
-from __future__ import annotations
-
 import os
 from functools import partial
 

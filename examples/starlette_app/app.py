@@ -8,8 +8,6 @@ Try it:     curl -i -H 'x-api-key: e66bf550d9593ce6ae363b3b6148b8ab' http://127.
 X-EZTHROTTLE-RPS and X-EZTHROTTLE-MAX-CONCURRENT are the customer's current rate.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

@@ -7,8 +7,6 @@ Try it:     curl -i -H 'x-customer: acme' -H 'x-forwarded-for: 198.51.100.7' htt
 Here curl acts as the gateway. X-EZTHROTTLE-RPS and X-EZTHROTTLE-MAX-CONCURRENT are the customer's current rate.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable
 from pathlib import Path

@@ -11,6 +11,4 @@
   ``api_process``. ``peers`` are other job queues, and ``cores`` keeps the cores awake.
 """
 
-from __future__ import annotations
-
 __all__: list[str] = []

@@ -7,8 +7,6 @@
 Both limits are GCRA, as in ``limited_api``. The user is known by the start of the token, so tokens may change.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

@@ -1,7 +1,5 @@
 """An API in a process of its own: it prints its port, and at the end what it saw."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -4,8 +4,6 @@ The API is as cheap as an ASGI app can be, so that what a limiter costs is seen.
 its query, in microseconds: the load generator draws the service times, so two trials can be given the very same ones.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import threading

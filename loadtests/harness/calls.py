@@ -1,7 +1,5 @@
 """Calls of an ASGI app without a server."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Starts a server by its own command line, as a user of this environment would."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

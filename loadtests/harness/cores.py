@@ -5,8 +5,6 @@ one that happens after each of them, and then the same code needs about twice th
 212 µs of a core for a call instead of 126. A machine of one's own hardly does that.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

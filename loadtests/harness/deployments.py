@@ -4,8 +4,6 @@ with Placement() as placement, Fleet(Deployment(server="gthread-flask", limiter=
     connect to 127.0.0.1:fleet.port
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import os

@@ -4,8 +4,6 @@ with Placement() as placement, Fleet(Serve(limiter="fair", slots=8), placement, 
     connect to 127.0.0.1 at fleet.ports
 """
 
-from __future__ import annotations
-
 from typing import Final, Self
 
 from testsupport.load_generator import Generator

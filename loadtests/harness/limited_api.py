@@ -8,8 +8,6 @@ GCRA, by the time at which the request's last byte arrived; nothing but a header
 slow. With ``takes_s`` a call is under way for this long.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

@@ -4,8 +4,6 @@ Their names are rows of the table of APIs. Each serves a POST with a number in i
 ``served`` counts that by API and number, ``disturbed`` the calls that came although their API had asked for rest.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

@@ -1,7 +1,5 @@
 """A limiter that asks Redis on the path of every request: what ours must not be like, and so its control."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, MutableMapping
 from typing import Any, Final
 

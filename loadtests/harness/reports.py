@@ -5,8 +5,6 @@ reached, with room for noise. A missed goal is reported; a missed bound fails th
 bound may still have a goal, and is then no check.
 """
 
-from __future__ import annotations
-
 import math
 import operator
 import re

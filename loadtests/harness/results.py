@@ -1,7 +1,5 @@
 """``RESULTS.md``: the missed goals, and each script's verdict and figures. A stopped run continues from this file."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import platform

@@ -1,7 +1,5 @@
 """The command line of every benchmark and fault run: a plan goes in, a report and an exit code come out."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -4,8 +4,6 @@ with Placement() as placement, Server(Serve(limiter="fair", slots=8), placement)
     connect to 127.0.0.1:server.port
 """
 
-from __future__ import annotations
-
 import importlib.util
 import json
 import logging

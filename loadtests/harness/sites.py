@@ -4,8 +4,6 @@ Each function makes an app, and puts in front of it what a ``Deployment`` says i
 framework has them, one queue for all, or nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import threading

@@ -1,7 +1,5 @@
 """An API with a small database pool, which reports the resources of its process and leaks them on request."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

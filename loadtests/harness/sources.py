@@ -4,8 +4,6 @@ Service times are drawn here, from a seed, and written into the requests. A cust
 trial of a round, so a ratio of two trials compares what was done to them and not which were drawn.
 """
 
-from __future__ import annotations
-
 import math
 import random
 import socket

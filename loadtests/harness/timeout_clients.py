@@ -1,7 +1,5 @@
 """Clients that give up, over sockets: they send independently of the answers, and leave after their timeout."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import cycle
 from random import Random

@@ -13,8 +13,6 @@ With ``output`` tokens a minute it has Anthropic's rules, at ``/v1/messages``: `
 a ``system`` text that it has seen before, and what the model says counts instead of ``max_tokens``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

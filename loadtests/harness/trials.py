@@ -1,7 +1,5 @@
 """One trial of a comparison: some load for some seconds after a warm-up, and what became of it."""
 
-from __future__ import annotations
-
 import json
 import math
 import time

@@ -1,7 +1,5 @@
 """``verdicts.json``: the last release's verdict on each simulated seed, as one character from ``FIRST_UNSEEN`` on."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from pathlib import Path

@@ -4,8 +4,6 @@ Redis counts the copies as workers, so the real ones choose their intervals and 
 A copy discards its replies, so it cannot stand for a worker that leases slots or reserves send times.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from functools import cache

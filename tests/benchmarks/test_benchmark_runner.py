@@ -1,7 +1,5 @@
 """The runner of one benchmark, and that of all: neither may call one good that broke, hung or measured nothing."""
 
-from __future__ import annotations
-
 import math
 import re
 import shutil

@@ -1,7 +1,5 @@
 """A missed goal is shown without failing a run, and only a missed regression bound fails it."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The criteria and the bounds of ``bench_incidents``."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

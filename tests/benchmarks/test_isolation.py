@@ -1,7 +1,5 @@
 """A flood beside a quiet customer, judged by the order in which the requests are served."""
 
-from __future__ import annotations
-
 import asyncio
 
 from ezthrottle_provider import ASGIFairQueue

@@ -1,7 +1,5 @@
 """The limiters that are compared do their work: one that is off would look cheap."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

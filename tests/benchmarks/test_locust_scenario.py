@@ -1,7 +1,5 @@
 """The Locust scenario, pointed at an API that knows nothing of this library."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

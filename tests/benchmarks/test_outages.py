@@ -1,7 +1,5 @@
 """The criteria and the bounds of ``bench_outages``."""
 
-from __future__ import annotations
-
 import pytest
 
 from loadtests.bench_outages import report_of

@@ -1,7 +1,5 @@
 """A peer that fails in a benchmark must not make ours look good."""
 
-from __future__ import annotations
-
 import math
 import sys
 from pathlib import Path

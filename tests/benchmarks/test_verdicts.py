@@ -1,7 +1,5 @@
 """The stored verdicts of the last release, with which the simulated benchmark compares each seed."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

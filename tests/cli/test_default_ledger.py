@@ -1,7 +1,5 @@
 """The commands find the usage of an app that has set nothing but a quota, whether it runs or not."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """The commands and the dashboard say when limits do not apply, also if only the app's code has that config."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

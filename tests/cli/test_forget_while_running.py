@@ -1,7 +1,5 @@
 """``forget`` does not wait long, yet the running processes store nothing of the customer afterwards."""
 
-from __future__ import annotations
-
 import time
 from contextlib import closing
 

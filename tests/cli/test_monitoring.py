@@ -1,7 +1,5 @@
 """The alert rules and the dashboard ask for metrics that exist, with labels that they have."""
 
-from __future__ import annotations
-
 import json
 import math
 import re

@@ -1,7 +1,5 @@
 """``pause``, ``limit`` and ``resume`` say when they miss their customer, and ``status`` shows their changes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shlex

@@ -1,7 +1,5 @@
 """Each command in each situation of an app without Redis: its effect, its message and its exit code agree."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """What a valid config means, from each source."""
 
-from __future__ import annotations
-
 import ipaddress
 from pathlib import Path
 from typing import Any

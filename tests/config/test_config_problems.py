@@ -1,7 +1,5 @@
 """Each error and each warning of a config, with its id and its place."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from pathlib import Path

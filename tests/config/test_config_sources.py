@@ -1,7 +1,5 @@
 """The sources of the config: files with the line of each key, and environment variables."""
 
-from __future__ import annotations
-
 import functools
 import tomllib
 from pathlib import Path

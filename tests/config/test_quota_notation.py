@@ -1,7 +1,5 @@
 """Quotas are written as for the package ``limits``, wherever one is accepted; ``strategy`` says how they count."""
 
-from __future__ import annotations
-
 import json
 import re
 from dataclasses import asdict

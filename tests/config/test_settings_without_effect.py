@@ -1,7 +1,5 @@
 """Hidden routes, risky settings in code and unknown names are reported, and their controls are not."""
 
-from __future__ import annotations
-
 import pickle
 import re
 import subprocess

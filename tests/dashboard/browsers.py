@@ -1,7 +1,5 @@
 """A real browser: Debian's Chromium, or the one that EZTHROTTLE_TEST_CHROMIUM names."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Every dashboard of these tests has a known token, unless a test removes it."""
 
-from __future__ import annotations
-
 import pytest
 
 from testsupport.dashboard.serving import TOKEN

@@ -8,8 +8,6 @@ During the flood, gunicorn replaces the workers every 20 s.
 With one of these names as its argument, it takes only those pictures.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

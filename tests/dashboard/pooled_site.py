@@ -1,7 +1,5 @@
 """An app for real servers. ``/hold`` keeps a connection until the file ``released`` exists in the working directory."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from fastapi import FastAPI, Request

@@ -1,7 +1,5 @@
 """Access control of the dashboard: it is closed by default, escapes all values, and rejects cross-site forms."""
 
-from __future__ import annotations
-
 import logging
 import re
 import socket

@@ -1,7 +1,5 @@
 """The log and the dashboard report an automatic limit with its evidence, its queued customers and its end."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 

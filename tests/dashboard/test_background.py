@@ -1,7 +1,5 @@
 """Dashboard work does not delay requests: it releases the GIL often, and a tick of the gate does none of it."""
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

@@ -1,7 +1,5 @@
 """Behind a proxy that leaves no trace, every kind of server names its customers only to the holder of the token."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import sys

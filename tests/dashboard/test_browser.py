@@ -1,7 +1,5 @@
 """The page in a real browser: with and without JavaScript, wide and narrow, by keyboard only."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

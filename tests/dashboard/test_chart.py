@@ -1,7 +1,5 @@
 """The chart has the last hour of all processes, whenever they have started."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """The figures of a customer are those that its clients measure, in one process and summed over several."""
 
-from __future__ import annotations
-
 import re
 from itertools import cycle
 

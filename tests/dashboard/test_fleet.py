@@ -1,7 +1,5 @@
 """The dashboard and ``ezthrottle status`` report the same for all processes that share a real Redis."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import threading

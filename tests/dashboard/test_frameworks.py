@@ -1,7 +1,5 @@
 """The dashboard, mounted in each framework."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from contextlib import suppress

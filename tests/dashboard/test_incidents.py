@@ -3,8 +3,6 @@
 ``tests/monitor/test_situations.py`` plays many more in virtual time.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack

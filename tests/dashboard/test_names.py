@@ -1,7 +1,5 @@
 """``Customer.name`` is shown instead of the id. It is text, and no part of a plan."""
 
-from __future__ import annotations
-
 import json
 import pickle
 

@@ -1,7 +1,5 @@
 """The status names who occupies the service: once, on evidence, and only while it lasts."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """An incident in a real browser, with two workers and no Redis: from the headline to the pause."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The dashboard with an outbound engine, which may be slow or deny access."""
 
-from __future__ import annotations
-
 import re
 import threading
 import time

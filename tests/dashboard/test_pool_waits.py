@@ -1,7 +1,5 @@
 """A request that waits at one of the app's pools is shown as waiting, under its customer, and is not blamed."""
 
-from __future__ import annotations
-
 import pytest
 
 from ezthrottle_provider.dashboard.local_source import View

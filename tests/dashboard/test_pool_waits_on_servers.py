@@ -1,7 +1,5 @@
 """On each kind of server, the dashboard, the commands and the alert's metric see a wait at one of the app's pools."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """The uses and the fair shares in the table of customers add up to 100 %."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

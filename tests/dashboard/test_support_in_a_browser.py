@@ -1,7 +1,5 @@
 """What an operator sees in a browser is what the clients saw, and a button does what it said. Two processes serve."""
 
-from __future__ import annotations
-
 import re
 import threading
 import time

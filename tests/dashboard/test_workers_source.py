@@ -1,7 +1,5 @@
 """Without Redis, the dashboard of one worker shows what happens in the others."""
 
-from __future__ import annotations
-
 import os
 import stat
 import time

@@ -1,7 +1,5 @@
 """Requests to a dashboard, without a server."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from ezthrottle_provider.dashboard.app import Page, PageResponse

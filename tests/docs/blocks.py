@@ -5,8 +5,6 @@ as ``ezthrottle.toml`` for whoever reads that afterwards, bash as a script whose
 block that needs more is named in ``SPECIAL``, by a text that no other block of its page holds.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from typing import Final

@@ -1,7 +1,5 @@
 """A machine on which to follow a page."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any

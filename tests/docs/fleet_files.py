@@ -1,7 +1,5 @@
 """The files of examples/fleet for containers, parsed."""
 
-from __future__ import annotations
-
 import json
 import re
 

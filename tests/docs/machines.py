@@ -1,7 +1,5 @@
 """A machine for each page: a folder, the programs that a reader has, and an internet that ends on loopback."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

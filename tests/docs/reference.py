@@ -3,8 +3,6 @@
 The text between ``<!-- NAME -->`` and ``<!-- end -->`` on a page is replaced; the text around it is written by hand.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import importlib
 import inspect

@@ -1,7 +1,5 @@
 """The examples, started as their first lines say and asked as a customer would."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import http.client

@@ -1,7 +1,5 @@
 """examples/fleet on real servers, with PostgreSQL and Redis. Only the last test measures time."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import os

@@ -1,7 +1,5 @@
 """The files of examples/fleet for containers, read without an engine: they are valid, and fit together."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Every link between the documents leads somewhere, and the table of contents leads to every page."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """The login example on four workers: both of its quotas are exact with Redis, also against concurrent guesses."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import os

@@ -1,7 +1,5 @@
 """The manual's guards for logins, on the views of Django, REST framework, Simple JWT and fastapi-users."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """The page for those who come from another limiter: its examples work, and its table is complete."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Every block of code in the documents runs, as a reader would paste it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -3,8 +3,6 @@
 The configs and commands are the page's own, on free ports. Only Prometheus's minutes are shortened.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

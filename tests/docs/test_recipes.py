@@ -1,7 +1,5 @@
 """The manual's recipes for Django's logins and Flask's static files, in real apps. Each has a control that fails."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -3,8 +3,6 @@
 With its recipe, each SDK waits out a 429. Without it, the control, it raises an error.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

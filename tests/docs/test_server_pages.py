@@ -1,7 +1,5 @@
 """The pages that start servers. ``test_pages`` runs all others."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

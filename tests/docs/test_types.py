@@ -1,7 +1,5 @@
 """The Python that a newcomer copies first passes mypy and pyright."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """The fixtures of the gateway's tests."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 from pathlib import Path

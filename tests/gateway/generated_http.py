@@ -1,7 +1,5 @@
 """Generates HTTP exchanges from a seed, and plays both sides of them on sockets. h11 parses what arrives."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import socket

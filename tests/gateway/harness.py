@@ -1,7 +1,5 @@
 """A gateway on a real uvicorn, in front of upstreams that record what reaches them."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """A real llama.cpp and a real Ollama, with tiny models that are made on the spot. Without them, a test is skipped."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

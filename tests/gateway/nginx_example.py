@@ -1,7 +1,5 @@
 """Runs the nginx configs of examples/gateway, with local ports and a certificate of their own."""
 
-from __future__ import annotations
-
 import shutil
 import ssl
 import subprocess

@@ -1,7 +1,5 @@
 """The commands around the gateway: its start, shared keys, the usage report and the check of its config."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

@@ -1,7 +1,5 @@
 """Early answers, HTTP/1.0 and offers of other protocols, where the generated exchanges do not reach."""
 
-from __future__ import annotations
-
 import asyncio
 import socketserver
 import threading

@@ -1,7 +1,5 @@
 """Who the customer is, and what the gateway does in front of a model server."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from pathlib import Path

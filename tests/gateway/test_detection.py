@@ -1,7 +1,5 @@
 """An upstream that asks for its own key: a model server stays closed, and an ordinary API stays open."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Generated exchanges look the same with and without the gateway, on both sides, apart from the headers listed here."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from dataclasses import asdict

@@ -1,7 +1,5 @@
 """examples/gateway: its configs in a real nginx, and the commands of its Dockerfile without a container."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

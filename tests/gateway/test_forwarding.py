@@ -1,7 +1,5 @@
 """Which headers, paths and bodies reach the upstream, and the limits on a client."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from posixpath import normpath

@@ -1,7 +1,5 @@
 """Redirects and links lead through the gateway, also behind a proxy that ends TLS."""
 
-from __future__ import annotations
-
 import pytest
 from aiohttp import web
 

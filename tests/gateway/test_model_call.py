@@ -1,7 +1,5 @@
 """What is read from a request before it queues, and the bounds on that."""
 
-from __future__ import annotations
-
 import asyncio
 import weakref
 from contextlib import ExitStack

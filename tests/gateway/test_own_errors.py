@@ -1,7 +1,5 @@
 """Browsers and the clients of model servers can read why the gateway has refused a request."""
 
-from __future__ import annotations
-
 import pytest
 
 from ezthrottle_provider.gateway.error_format import render_refusal

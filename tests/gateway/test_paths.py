@@ -1,7 +1,5 @@
 """A path that servers read in different ways passes, unless it could open a closed path or escape a limit."""
 
-from __future__ import annotations
-
 import pytest
 
 from ezthrottle_provider.gateway.detection import Kind

@@ -1,7 +1,5 @@
 """A request that would fill the only upstream is served: a list of prompts in parts, and anything else whole."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from pathlib import Path

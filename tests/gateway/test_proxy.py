@@ -1,7 +1,5 @@
 """The gateway relays requests unchanged and once, and says what happened when it cannot."""
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 

@@ -1,7 +1,5 @@
 """The guide's commands before a real Ollama and a real llama.cpp, with a chat model and an embedding model."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

@@ -1,7 +1,5 @@
 """The command in front of a real llama.cpp, with the openai SDK as it is, and in front of an API in Node."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

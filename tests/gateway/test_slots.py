@@ -1,7 +1,5 @@
 """The slots are those of the upstreams: for each server and each Ollama model, and only while it is well."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, field
 from typing import Any

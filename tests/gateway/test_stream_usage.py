@@ -1,7 +1,5 @@
 """Asking for a stream's usage changes nothing that the client receives."""
 
-from __future__ import annotations
-
 import json
 from itertools import pairwise
 from typing import Any

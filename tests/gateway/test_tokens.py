@@ -1,7 +1,5 @@
 """A call costs the tokens that the server has used, and harmless paths and hosts are open."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from pathlib import Path

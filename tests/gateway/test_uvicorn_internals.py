@@ -1,7 +1,5 @@
 """The installed uvicorn has each undocumented name that ``gateway/server.py`` uses."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 

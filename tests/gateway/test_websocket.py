@@ -1,7 +1,5 @@
 """A WebSocket's handshake passes with its headers, and its messages have one size limit."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

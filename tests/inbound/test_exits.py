@@ -1,7 +1,5 @@
 """A script, a failing test run or a stopped server exits even if a response or client was never closed."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The rate headers let a client keep all workers busy, and promise nothing above a configured limit."""
 
-from __future__ import annotations
-
 import pytest
 
 from ezthrottle_provider.scheduling.peers import FleetTotals

@@ -1,7 +1,5 @@
 """A response's headers state the quota of its own route, and a rate that its customer can reach."""
 
-from __future__ import annotations
-
 from wsgiref.util import setup_testing_defaults
 
 import pytest

@@ -1,7 +1,5 @@
 """Rate limit headers are accurate: the remaining quota counts down, and Retry-After is long enough."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 

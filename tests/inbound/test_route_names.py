@@ -1,7 +1,5 @@
 """The names of routes: what is masked, and what a configured pattern contributes."""
 
-from __future__ import annotations
-
 import base64
 import random
 import uuid

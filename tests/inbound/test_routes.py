@@ -1,7 +1,5 @@
 """Path patterns match the path that the app's router sees, however it is written."""
 
-from __future__ import annotations
-
 import pytest
 
 from ezthrottle_provider.config import Route

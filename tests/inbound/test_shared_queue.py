@@ -1,7 +1,5 @@
 """The customers of a shared queue are limited, paused and reported one by one."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager
 

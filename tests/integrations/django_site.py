@@ -4,8 +4,6 @@ Between ``/hold`` and ``/release``, ``/work`` does not end and ``/stream`` stops
 config comes from the environment.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 

@@ -1,7 +1,5 @@
 """An app names its customers, or its framework does: quotas hold with any framework, credential and worker count."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Django under ASGI, by direct calls of its handler: requests wait as tasks, and a disconnect leaks no slot."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """The errors and warnings of ``manage.py check`` and ``manage.py ezthrottle``."""
 
-from __future__ import annotations
-
 import io
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """``max_streams`` holds for the user whom a Django view finds, also with a login that is new."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

@@ -1,7 +1,5 @@
 """Policies on Django's function, class and REST framework views, and the identification of users."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

@@ -1,7 +1,5 @@
 """``policy(quota=...)`` as a FastAPI dependency, on routes and routers."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 from typing import Annotated
 

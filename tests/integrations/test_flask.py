@@ -1,7 +1,5 @@
 """Flask: a request waits before any of the app's own functions, and its slot comes back however it ends."""
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import io

@@ -1,7 +1,5 @@
 """Flask: where an app's settings come from, when their errors are reported, and Flask-Login's users."""
 
-from __future__ import annotations
-
 import signal
 import threading
 from contextlib import closing

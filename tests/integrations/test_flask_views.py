@@ -1,7 +1,5 @@
 """Flask: the policy of a view, a class or a blueprint overrides the config of its path."""
 
-from __future__ import annotations
-
 import functools
 
 import pytest

@@ -1,7 +1,5 @@
 """Each private attribute of a framework that the adapters use exists, and requests are still served without it."""
 
-from __future__ import annotations
-
 import io
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """With the same customer, rate and clock, every framework gives the same responses, byte for byte."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import random

@@ -1,7 +1,5 @@
 """Each way to set a limit, in each framework and each place of the middleware: the limit holds, or is refused."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

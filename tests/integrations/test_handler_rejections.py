@@ -1,7 +1,5 @@
 """What ``set_customer`` and ``take_quota`` raise ends in a 429 with its headers, whatever stands in between."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 

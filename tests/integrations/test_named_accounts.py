@@ -1,7 +1,5 @@
 """Whose quota a request uses when the app, its framework, or both name somebody."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

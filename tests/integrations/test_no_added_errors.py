@@ -1,7 +1,5 @@
 """A rejection, or a client that has left, is no error for the app's log, its error handlers or Sentry."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from http import HTTPStatus

@@ -1,7 +1,5 @@
 """FastAPI's OpenAPI document shows the 429 of each operation that has a quota."""
 
-from __future__ import annotations
-
 import pytest
 from fastapi import APIRouter, Depends, FastAPI, Response
 from fastapi.openapi.models import OpenAPI

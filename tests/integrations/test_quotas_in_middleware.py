@@ -1,7 +1,5 @@
 """``take_quota`` counts in middleware inside the queue. ``test_wiring.py`` has the places where it is an error."""
 
-from __future__ import annotations
-
 import flask
 import pytest
 from fastapi import FastAPI

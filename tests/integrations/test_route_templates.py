@@ -1,7 +1,5 @@
 """A request's route is the template of its framework."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Flask and Django in the servers that people use: nothing that a client, a view or a reload does leaks a slot."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """A user of Django is "user 4" in messages, and is not the customer 4."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

@@ -1,7 +1,5 @@
 """A decorator on a method of a class-based view applies, or is reported."""
 
-from __future__ import annotations
-
 import pytest
 
 from testsupport.frameworks.django_project import serving  # first: it configures Django

@@ -1,7 +1,5 @@
 """Which quotas a view has, and under which name they count: stacked decorators, shared names, django-ninja."""
 
-from __future__ import annotations
-
 import pytest
 
 from testsupport.frameworks.django_project import hello, serving  # first: it configures Django

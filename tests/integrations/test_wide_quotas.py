@@ -1,7 +1,5 @@
 """A wide quota never removes a narrower one, and a narrow one replaces a wider one."""
 
-from __future__ import annotations
-
 import pytest
 
 from testsupport.frameworks.django_project import serving  # first: it configures Django

@@ -1,7 +1,5 @@
 """Each mistake of wiring gives one message in each framework, and the correct app beside it logs nothing."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Builds requests to the job server, and reads its responses."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from typing import Any

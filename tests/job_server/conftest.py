@@ -1,7 +1,5 @@
 """Fixtures for the job server: the server with its keys, a fake API, and a webhook receiver."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from pathlib import Path

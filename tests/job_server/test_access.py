@@ -1,7 +1,5 @@
 """Authentication, the isolation of tenants, and the management of API keys."""
 
-from __future__ import annotations
-
 import inspect
 import json
 import logging
@@ -318,7 +316,7 @@ def test_a_server_makes_its_key_once_and_accepts_no_request_without_it(
             statuses = [client.get("/client/jobs", headers=headers).status_code for headers in ({}, {"x-api-key": key})]
         seen.append((key, statuses))
 
-    monkeypatch.setattr("ezthrottle_provider.job_server.app.run", run)
+    monkeypatch.setattr("ezthrottle_provider.cli.serve.run", run)
     monkeypatch.setattr("gc.freeze", lambda: None)
     for _ in range(2):
         done = CliRunner().invoke(main, ["serve", "--store", f"sqlite:///{tmp_path}/a.db"])

@@ -1,7 +1,5 @@
 """The server's dashboard is for the operator only."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from starlette.testclient import TestClient

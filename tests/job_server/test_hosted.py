@@ -1,7 +1,5 @@
 """The hosted API, with the published Python client and with the requests of the Node and Go clients."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

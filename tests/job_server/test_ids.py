@@ -1,7 +1,5 @@
 """Ids may be numbers or UUIDs in steps and in each HTTP API, and a list of job ids reaches no other tenant's jobs."""
 
-from __future__ import annotations
-
 import json
 from uuid import UUID
 

@@ -1,7 +1,5 @@
 """Large batches of a tenant, and the limits of other inputs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """The limits of destinations and tenants apply on every route, from the first request on."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from concurrent.futures import ThreadPoolExecutor

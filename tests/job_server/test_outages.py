@@ -1,7 +1,5 @@
 """A server whose store is unavailable or full returns 503 at once, and recovers without a restart."""
 
-from __future__ import annotations
-
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path

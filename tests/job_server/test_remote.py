@@ -1,7 +1,5 @@
 """``EZThrottle("key", url=...)``: a remote client behaves like one with an embedded engine."""
 
-from __future__ import annotations
-
 import asyncio
 
 import httpx

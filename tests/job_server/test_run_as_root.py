@@ -1,7 +1,5 @@
 """What root creates beside a store belongs to the store's owner, whose symbolic links root does not follow."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

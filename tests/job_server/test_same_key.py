@@ -1,7 +1,5 @@
 """An idempotency key identifies one request across all routes and servers."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import threading

@@ -1,7 +1,5 @@
 """The API of the self-hosted servers: jobs, their events, and calls that are queued only when they must be."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Iterator

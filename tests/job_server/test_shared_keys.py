@@ -1,7 +1,5 @@
 """A revoked key stays revoked, and a valid one valid, whatever Redis loses. Each folder stands for a machine."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """No user gets the token or the result of another."""
 
-from __future__ import annotations
-
 import pytest
 
 from ezthrottle_provider import EZThrottle

@@ -9,7 +9,7 @@ FIRST, LAST = map(int, os.environ.get("LEDGER_SEEDS", "0-12").split("-"))
 
 @pytest.fixture(autouse=True)
 def _one_calendar(monkeypatch):
-    monkeypatch.setattr("ezthrottle_provider.inbound.quotas.periods.calendar_clock", lambda clock: clock)
+    monkeypatch.setattr("ezthrottle_provider.inbound.accounting.calendar_clock", lambda clock: clock)
 
 
 @pytest.fixture(params=["file", "Redis"])

@@ -3,8 +3,6 @@
 ``invoices`` is the oracle. It knows nothing of stores, workers or counters, only each response and its plan.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter, defaultdict
 from datetime import UTC, date, datetime, timedelta

@@ -4,8 +4,6 @@ Requests go through the WSGI middleware, to real stores. ``Model`` is the oracle
 it may decide as it likes, but what it has served must be counted once.
 """
 
-from __future__ import annotations
-
 import random
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """Workers, files and commands around one Redis, for the tests of reports and imports."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import sqlite3

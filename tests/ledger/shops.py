@@ -1,7 +1,5 @@
 """Runs ``shop_site.py`` on real servers, and sends it requests."""
 
-from __future__ import annotations
-
 import http.client
 import os
 import random

@@ -1,7 +1,5 @@
 """The rule of rates and concurrency limits, and its twin in Redis."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections import defaultdict
 from contextlib import closing

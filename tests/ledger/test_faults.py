@@ -1,7 +1,5 @@
 """A store that fails neither fails a request nor delays it for long, and later has exactly what was served."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 import subprocess

@@ -1,7 +1,5 @@
 """A file's usage and counts reach Redis once, however often it and its copies are imported."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import shutil

@@ -3,8 +3,6 @@
 ``LEDGER_SEEDS=1000-1200`` runs other histories.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from itertools import count
 

@@ -1,7 +1,5 @@
 """The files of earlier releases open whole. ``tests/released`` has the same with the workers of those releases."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import time

@@ -1,7 +1,5 @@
 """The report from Redis has each request of each worker once, or says that it is only a part."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

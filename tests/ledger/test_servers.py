@@ -1,7 +1,5 @@
 """On real servers, a quota serves exactly its amount, with nothing set but the quota or a Redis."""
 
-from __future__ import annotations
-
 import http.client
 import os
 import signal

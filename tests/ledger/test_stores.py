@@ -1,7 +1,5 @@
 """Both stores follow one rule, and what they keep has a bound."""
 
-from __future__ import annotations
-
 import random
 import sqlite3
 import stat

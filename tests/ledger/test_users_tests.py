@@ -1,7 +1,5 @@
 """A user's tests pass however often they run, and never touch the counts of the app that runs beside them."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -3,8 +3,6 @@
 python -m tests.monitor.situations [MINUTES] [SEED]
 """
 
-from __future__ import annotations
-
 import logging
 import re
 import sys

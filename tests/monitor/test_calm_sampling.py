@@ -1,7 +1,5 @@
 """Samples are rare while all is well. An incident is reported as soon, whenever between two of them it begins."""
 
-from __future__ import annotations
-
 import pytest
 
 from testsupport.dashboard.simulation import TICK_S, MonitorSimulation

@@ -1,7 +1,5 @@
 """The headline names who takes the service, what it takes and what to do; it names no victim, and feeds no flood."""
 
-from __future__ import annotations
-
 import logging
 import re
 import shlex

@@ -1,7 +1,5 @@
 """The diagnosis: incidents in virtual time are reported within five seconds, and a healthy service has none."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

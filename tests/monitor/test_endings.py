@@ -1,7 +1,5 @@
 """The headline about a customer goes soon after it has been paused, or has stopped."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

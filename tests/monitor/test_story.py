@@ -1,7 +1,5 @@
 """The findings of twelve processes are one story. Each control is ``merge_findings``, which only picks among them."""
 
-from __future__ import annotations
-
 import pytest
 
 from ezthrottle_provider.instrumentation import AppPoolSnapshot, PlacesHeld

@@ -1,7 +1,5 @@
 """Every status message in random scenarios is true. ``python -m tests.monitor.truth 0 300`` checks more of them."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -6,8 +6,6 @@ A message is split into claims, and a claim that no check knows counts as false.
 as a message keeps it until then.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 import sys

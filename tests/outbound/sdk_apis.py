@@ -6,8 +6,6 @@ Each has a token bucket, as the real ones do, and can reject chosen requests reg
 threads, and prints the status of each response.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import time

@@ -1,7 +1,5 @@
 """Twenty processes call one API with one key, and the API changes the rate that it announces: 10, 2, and 10 again."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """``burst`` lets requests start at once under an unused limit, for jobs and transports, with and without Redis."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The long-running examples repeat no finished work after a rate limit or a crash."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Without Redis, the processes of one app on one machine share each outbound limit."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

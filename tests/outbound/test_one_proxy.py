@@ -1,7 +1,5 @@
 """One proxy for all destinations: nothing goes around it, or around the address guard, without a warning."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Redirects keep configured and announced rates, but not the default one: in jobs and in the transports."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Iterator

@@ -7,8 +7,6 @@ Each limit has an API of its own, and all are called at once. After the fault, t
 must then get more than its third, which it does only if the limit is shared again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

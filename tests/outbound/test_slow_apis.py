@@ -1,7 +1,5 @@
 """A slow API holds nobody back by a limit that was not configured or announced."""
 
-from __future__ import annotations
-
 import asyncio
 
 import httpx

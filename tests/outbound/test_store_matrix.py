@@ -1,7 +1,5 @@
 """The table of stores goes by module name, so a renamed module would silently stop testing Redis."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from testsupport.outbound.fixtures import STORES_BY_MODULE

@@ -3,8 +3,6 @@
 ``ratelimit/test_budgets.py`` does this for the budgets of a key.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import re

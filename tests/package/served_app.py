@@ -6,8 +6,6 @@ A door is a way to add the middleware. A case is the JSON of the arguments of ``
 the library at its top, and nothing of the tests.
 """
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

@@ -1,7 +1,5 @@
 """The source of the packages, for the tests of its rules."""
 
-from __future__ import annotations
-
 import ast
 import importlib.util
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Customers, and how their keys are read and hashed."""
 
-from __future__ import annotations
-
 import pickle
 import uuid
 from base64 import urlsafe_b64encode

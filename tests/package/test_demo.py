@@ -1,7 +1,5 @@
 """The demo: a short real run, its verdict, its display and its shutdown."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import io

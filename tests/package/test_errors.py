@@ -1,7 +1,5 @@
 """The exceptions."""
 
-from __future__ import annotations
-
 import pickle
 
 import pytest

@@ -1,7 +1,5 @@
 """The format of our headers, written and read."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 

@@ -4,8 +4,6 @@ Each budget is a count that was once measured. A path may exceed its budget by 1
 without a change here. A commit that raises a budget says why. ``make bench`` measures the times.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading

@@ -1,7 +1,5 @@
 """Tests may import the benchmarks, and both may import ``testsupport``. Nothing imports the other way."""
 
-from __future__ import annotations
-
 from graphlib import TopologicalSorter
 
 import pytest

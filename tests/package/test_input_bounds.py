@@ -1,7 +1,5 @@
 """Hostile input gets a refusal or takes linear time. Each case runs in a process with caps on memory and CPU time."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Events and hooks."""
 
-from __future__ import annotations
-
 import dataclasses
 import logging
 import typing

@@ -3,8 +3,6 @@
 Imports for types and inside of functions count too.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from graphlib import CycleError, TopologicalSorter

@@ -1,7 +1,5 @@
 """A worker loads only the parts that its app uses, and loads them before its requests."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The metrics for Prometheus."""
 
-from __future__ import annotations
-
 import importlib
 import math
 import random

@@ -1,7 +1,5 @@
 """Traces and metrics as a receiver gets them by OTLP: one request from its caller to the API that it calls."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Iterator

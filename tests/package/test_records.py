@@ -1,7 +1,5 @@
 """A record behaves like the frozen dataclass that it stands for."""
 
-from __future__ import annotations
-
 import dataclasses
 import pickle
 

@@ -1,7 +1,5 @@
 """Each row of SECURITY.md names tests that exist."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """The rules of CONTRIBUTING.md that ruff has no check for."""
 
-from __future__ import annotations
-
 import ast
 import re
 

@@ -1,7 +1,5 @@
 """Keys, secrets, names and times as people type and save them: each works, or its error is named."""
 
-from __future__ import annotations
-
 import base64
 import hmac
 import time

@@ -1,7 +1,5 @@
 """The package imports and serves on Windows, which a process imitates by removing what Windows lacks."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

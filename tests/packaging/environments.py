@@ -4,8 +4,6 @@ The packages are linked from the environment of this run. So nothing is download
 and the metadata does not name is missing there as it would be for a user.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Each extra is enough for its feature, and a feature whose extra is missing names the one that helps."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from functools import cache

@@ -4,8 +4,6 @@ The commands and the code are taken from the README itself. Only where a package
 that was just built, with what it asks for linked from the environment of this run.
 """
 
-from __future__ import annotations
-
 import http.client
 import re
 import socket

@@ -3,8 +3,6 @@
 pip fills it from its cache and the package index, so a machine without either skips the test.
 """
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 It begins when its input ends, and then prints the status of each answer.
 """
 
-from __future__ import annotations
-
 import sys
 
 import httpx

@@ -4,8 +4,6 @@ It prints where it imported the package from. Then it reads lines, each the name
 attribute, and prints the value of each; it ends with its input.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from dataclasses import asdict

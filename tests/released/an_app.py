@@ -4,8 +4,6 @@ The book is a file that all processes write to: ``+`` with the name of a custome
 it ends. Each is one write to the end of the file, so they stand in one order.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """The commands of ``ezthrottle``, ``flask ezthrottle`` and ``manage.py ezthrottle``, with options and arguments."""
 
-from __future__ import annotations
-
 from argparse import ArgumentParser, _SubParsersAction
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Compare two surfaces: each change that can break a program is one line of plain words. Additions break none."""
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The config keys, with their defaults, accepted values and environment variables, and the ids of errors."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Iterator
 from typing import Any, Final

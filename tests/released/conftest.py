@@ -1,7 +1,5 @@
 """What tests of two versions need: the released source, and programs of either."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

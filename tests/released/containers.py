@@ -1,7 +1,5 @@
 """Servers of any version, each with a disk, and the reports of their usage."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

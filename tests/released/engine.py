@@ -1,7 +1,5 @@
 """The outbound engine from outside: job fields, request headers, returned objects, failure reasons and metrics."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib.resources
 import json

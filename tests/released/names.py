@@ -3,8 +3,6 @@
 Every name is looked up by import, as a program does it, so its definition may move to another module.
 """
 
-from __future__ import annotations
-
 import ast
 import dataclasses
 import dis

@@ -1,7 +1,5 @@
 """Programs of two versions in one folder, as during a deploy: ``ezthrottle`` commands, and apps with a client."""
 
-from __future__ import annotations
-
 import json
 import re
 import signal

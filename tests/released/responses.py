@@ -1,7 +1,5 @@
 """The responses of a protected API: their headers, the fields of a refusal, and the logger that reports it."""
 
-from __future__ import annotations
-
 import logging
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """The HTTP API of ``ezthrottle serve``: its routes, the fields of requests and responses, and the stream's events."""
 
-from __future__ import annotations
-
 import json
 import socket
 import sys

@@ -4,8 +4,6 @@ Jobs age: after a day a result is forgotten, and a webhook is given up. So a pro
 set back to the minute after the data was written. A Redis keeps its own clock, by which every waiting time is over.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import json

@@ -7,8 +7,6 @@ Before a release is recorded, add to these tables what it documents for the firs
 fields and headers in ``engine.py``, client routes in ``server.py``. The rest is found by itself.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """An outbound limit keeps its budget and its pauses in a deploy."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """During a deploy, a limit that an operator changes in a process of one version holds in those of the other."""
 
-from __future__ import annotations
-
 import json
 import random
 from contextlib import closing

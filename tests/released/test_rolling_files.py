@@ -3,8 +3,6 @@
 A rollback is not supported here: a file that a newer version has changed is not opened by an older one.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from pathlib import Path

@@ -1,7 +1,5 @@
 """An invoice has all requests of real servers, and so has the quota: through deploys, kills, and restarts of Redis."""
 
-from __future__ import annotations
-
 import json
 import sqlite3
 import threading

@@ -1,7 +1,5 @@
 """A deploy, and the way back: workers and servers of two versions have the same jobs in one Redis, and lose none."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from collections.abc import Callable, Iterator

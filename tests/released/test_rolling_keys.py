@@ -1,7 +1,5 @@
 """The counts of quotas with a key outlast a worker of the latest release that uses the same file or Redis."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The jobs of an order key stay in order through a deploy."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Without Redis, a worker of a released version shares a ``state_dir`` with today's, which stores its pauses there."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from ezthrottle_provider import Provider

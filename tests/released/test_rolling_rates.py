@@ -1,7 +1,5 @@
 """HTTP clients of two versions, paced through one Redis, keep to what an API allows them together."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The off switch of an app with Redis passes between versions, and stays in the app."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What a server of any release has counted goes on today: in its file, in its Redis, and after a move to Redis."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

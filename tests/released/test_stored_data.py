@@ -3,8 +3,6 @@
 ``write_stored_data.py`` made the folders, and says how another commit gets one.
 """
 
-from __future__ import annotations
-
 import json
 import sqlite3
 import time

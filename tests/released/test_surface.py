@@ -3,8 +3,6 @@
 ``surface`` describes how to record another release.
 """
 
-from __future__ import annotations
-
 import copy
 import os
 from collections.abc import Iterator

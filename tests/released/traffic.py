@@ -1,7 +1,5 @@
 """Jobs of every kind, submitted all the time through whoever takes them, and their expected results."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

@@ -5,8 +5,6 @@
 runs the source of that commit and makes ``tests/released/COMMIT``. Add this folder: the tests find it by themselves.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

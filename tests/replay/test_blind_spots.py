@@ -1,7 +1,5 @@
 """What a log does not show gives no verdict, but a reason; the same requests in a better log are the control."""
 
-from __future__ import annotations
-
 import json
 from heapq import heapreplace
 from random import Random

@@ -1,7 +1,5 @@
 """``ezthrottle replay``: its options, its output, and its accuracy in simulated scenarios."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import os

@@ -1,7 +1,5 @@
 """``ezthrottle replay`` says which field it took for the customer, and names the other candidates."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

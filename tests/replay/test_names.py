@@ -1,7 +1,5 @@
 """A prediction does not depend on how customers and paths are spelt, and the output has their real names."""
 
-from __future__ import annotations
-
 import csv
 import json
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """nginx's usual logs give the same requests as the format that the manual suggests."""
 
-from __future__ import annotations
-
 import json
 from datetime import UTC, datetime
 

@@ -1,7 +1,5 @@
 """One flood passes through real servers, which all log it. No log may give another verdict than the others."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import sys

@@ -1,7 +1,5 @@
 """The roster finds customers and keeps their rejections, alike in a file and in Redis, and within its bounds."""
 
-from __future__ import annotations
-
 import time
 from contextlib import closing
 

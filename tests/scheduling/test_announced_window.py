@@ -1,7 +1,5 @@
 """The window that the headers announce while the automatic limit has found no capacity."""
 
-from __future__ import annotations
-
 from ezthrottle_provider.scheduling.protection.automatic.announced_window import AnnouncedWindow
 
 

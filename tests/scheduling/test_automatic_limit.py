@@ -1,7 +1,5 @@
 """The automatic limit, with the whole provider in virtual time; see also ``auto_limit/``."""
 
-from __future__ import annotations
-
 from random import Random
 from statistics import fmean
 

@@ -3,8 +3,6 @@
 Nothing is timed: lines of Python that run, bytes that are allocated, objects that remain.
 """
 
-from __future__ import annotations
-
 import tracemalloc
 
 import pytest

@@ -1,7 +1,5 @@
 """Which flows a round robin shows to the code that looks for a request beyond the first."""
 
-from __future__ import annotations
-
 import pytest
 
 from ezthrottle_provider.scheduling import Limits

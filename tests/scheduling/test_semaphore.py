@@ -1,7 +1,5 @@
 """The fair semaphore: whose turn it is, who may use the reserve, and that no place is ever lost."""
 
-from __future__ import annotations
-
 from collections import Counter
 from math import inf
 from random import Random

@@ -1,7 +1,5 @@
 """A shared queue has one customer's share of a pool, and its members keep their own limits."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """The reserve of a limit, and the queue of a customer that waits at a pool of the app."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

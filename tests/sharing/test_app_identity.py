@@ -1,7 +1,5 @@
 """Apps on one machine have their own metrics, the workers of one app have the same, and neither needs a disk."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """A worker whose event loop is blocked leaves the shared slots to the others, and serves its queue afterwards."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Without Redis, pauses and limits reach all processes of an app on the machine, and no other app or test."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import stat

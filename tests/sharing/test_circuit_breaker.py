@@ -1,7 +1,5 @@
 """The circuit breaker blocks calls while Redis is unavailable, and allows one probe at a time."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """A poll of the operators' changes transfers them only if they have changed, whichever release changed them."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

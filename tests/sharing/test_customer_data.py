@@ -1,7 +1,5 @@
 """No valid ``Customer`` makes a worker take a healthy Redis for a lost one, or fails a request."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 

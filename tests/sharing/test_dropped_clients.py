@@ -1,7 +1,5 @@
 """No open socket is left to the garbage collector, whose warning would fail a user's unrelated test."""
 
-from __future__ import annotations
-
 import gc
 import weakref
 

@@ -1,7 +1,5 @@
 """A process that knows a key only under the balancer's address shows the customer that another has learned."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
 

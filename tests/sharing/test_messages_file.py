@@ -1,7 +1,5 @@
 """Several processes read and write the file of control messages at once, and none undoes another's message."""
 
-from __future__ import annotations
-
 import fcntl
 import threading
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """An app without a namespace neither starts nor shares beside running workers that have another secret."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Processes that are stopped, forked or closed: their slots move to the others, and no limit is exceeded."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Apps on one machine that use different data in Redis have different files, so each has its own off switch."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

@@ -1,7 +1,5 @@
 """``RedisClient`` with real servers: each call ends in time, with its own replies or with the reason for failing."""
 
-from __future__ import annotations
-
 import json
 import logging
 import os

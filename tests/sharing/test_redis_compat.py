@@ -1,7 +1,5 @@
 """The private attributes of redis-py exist in the installed version, and the fallbacks work without them."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

@@ -1,7 +1,5 @@
 """Redis is killed, emptied, stopped, cut off or far away, under load: no request fails, and sharing comes back."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from statistics import quantiles

@@ -1,7 +1,5 @@
 """A Redis with a limited ACL, high latency, full memory or several nodes: sharing works, or the cause is reported."""
 
-from __future__ import annotations
-
 import json
 import logging
 import re

@@ -1,7 +1,5 @@
 """Quotas with a strategy of ``limits``, as the ledger counts them in memory and in Redis."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import closing

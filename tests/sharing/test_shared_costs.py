@@ -1,7 +1,5 @@
 """Quotas in tokens over four real processes: how far they are exceeded, and whether the headers are true."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -4,8 +4,6 @@ The tests use four real processes, a real Redis, and an independent observer. Li
 must stay within twice their documented bound.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Through Redis too, the customers of a shared queue have their own limits and their own rows in the status."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -1,7 +1,5 @@
 """An idle process leaves Redis alone, and still learns at once of whatever concerns it."""
 
-from __future__ import annotations
-
 import time
 from contextlib import ExitStack, closing
 

@@ -3,8 +3,6 @@
 ``test_shared_limits``, ``test_redis_outages`` and ``test_process_crashes`` measure how fast the same things happen.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """A worker's mutant disables one behaviour, and does not crash the code that calls it."""
 
-from __future__ import annotations
-
 import pytest
 
 from ezthrottle_provider.ledger.equal_parts import EqualParts

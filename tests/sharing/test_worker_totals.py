@@ -1,7 +1,5 @@
 """The metrics of several workers are added up."""
 
-from __future__ import annotations
-
 import os
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path

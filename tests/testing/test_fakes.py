@@ -1,7 +1,5 @@
 """The fake clock and the recording hook."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """The test servers: real processes that start, fail on command, and leave nothing behind."""
 
-from __future__ import annotations
-
 import gc
 import os
 import signal

@@ -1,7 +1,5 @@
 """Clients of a staged incident: each customer sends requests on some connections, with a pause after each response."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

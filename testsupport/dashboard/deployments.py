@@ -1,7 +1,5 @@
 """A shop with its dashboard in two processes: the workers of one server, or two servers that share only a Redis."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

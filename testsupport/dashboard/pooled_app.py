@@ -1,7 +1,5 @@
 """An app on a fake clock, whose requests keep their permit of a ``FairSemaphore`` until they are released."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, Self
 

@@ -1,7 +1,5 @@
 """Serves a dashboard on a real server, for a browser."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager

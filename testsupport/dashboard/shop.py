@@ -3,8 +3,6 @@
 ``asgi_app()`` and ``wsgi_app()`` create it. While the file ``locked`` exists, the rows of acme are locked.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import time

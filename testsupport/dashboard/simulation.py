@@ -1,7 +1,5 @@
 """A service in virtual time: clients, a real provider, and handlers with a configurable latency."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from heapq import heappop, heappush
 from itertools import count

@@ -1,7 +1,5 @@
 """An API behind a fair queue, whose handlers take as long as ``POST /-/stage`` says. Served by uvicorn."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

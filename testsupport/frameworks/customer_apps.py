@@ -5,8 +5,6 @@ header ``x-hold``, a handler runs until ``/-/release``. ``wsgi`` and ``asgi`` se
 process: the header ``x-worker`` says which one a request is for, and how that one is configured.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """Runs the apps of ``customer_apps`` on one worker or three, in this process or in servers, and sends them requests."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import uuid

@@ -1,7 +1,5 @@
 """A Django project for tests, which is configured once in a process: ``with serving(view) as site: site.request()``."""
 
-from __future__ import annotations
-
 import atexit
 import shutil
 import tempfile

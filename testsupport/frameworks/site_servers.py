@@ -1,7 +1,5 @@
 """Runs a test site in a real server on a loopback port."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

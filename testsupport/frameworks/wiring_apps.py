@@ -4,8 +4,6 @@ What has no middleware is a property of a process. So ``python -m`` this module 
 from its input, forks for each, and prints what each has logged.
 """
 
-from __future__ import annotations
-
 import http.client
 import json
 import logging

@@ -4,8 +4,6 @@
 ``exchange.disconnect()`` disconnects the client. Then ``status``, ``headers`` and ``body`` describe the response.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 

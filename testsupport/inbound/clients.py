@@ -1,7 +1,5 @@
 """Many customers at a scheduler, with the time passed in. Each has one request at a time."""
 
-from __future__ import annotations
-
 import gc
 import random
 from collections import Counter

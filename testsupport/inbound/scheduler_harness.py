@@ -1,7 +1,5 @@
 """A scheduler as the gate uses it, one call at a time, with the time passed in."""
 
-from __future__ import annotations
-
 from ezthrottle_provider.scheduling import Caller, Limits, RequestClass, Scheduler, State
 from ezthrottle_provider.scheduling.protection.rules import PoolProtection
 

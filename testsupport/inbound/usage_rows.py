@@ -1,7 +1,5 @@
 """The usage report of a provider or of a file, in short rows."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable
 from pathlib import Path

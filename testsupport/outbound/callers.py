@@ -1,7 +1,5 @@
 """One way to make a call with each kind of client that client mode supports."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any, Final

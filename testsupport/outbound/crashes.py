@@ -1,7 +1,5 @@
 """Kills running engines, and counts the requests that they have sent and the jobs that they have stored."""
 
-from __future__ import annotations
-
 import random
 import subprocess
 import sys

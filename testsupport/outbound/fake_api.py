@@ -1,7 +1,5 @@
 """Fake third-party APIs: real servers on loopback, each in its own thread, that record every request."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import threading

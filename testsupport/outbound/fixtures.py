@@ -1,7 +1,5 @@
 """What the tests of the outbound engine and of the job server share: running a test with each kind of store."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Runs the job server's app in a thread, on loopback."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -4,8 +4,6 @@ It gets SIGKILL when the write with that number is durable, before any callback 
 submits a workflow. If all jobs finish before that step, it exits normally.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -4,8 +4,6 @@ Run it as ``python -m testsupport.outbound.killed_submitter STORE URL FIRST_NUMB
 each number before the job is stored, as a control.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 from itertools import count

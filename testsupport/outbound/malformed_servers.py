@@ -1,7 +1,5 @@
 """Servers that break HTTP on purpose: raw sockets on loopback, and whatever bytes a test wants to come from them."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Callable, Iterable, Iterator

@@ -7,8 +7,6 @@
 Each engine sends its own name, ``worker-<process>-<engine>``, as the User-Agent of its requests.
 """
 
-from __future__ import annotations
-
 import gc
 import json
 import logging

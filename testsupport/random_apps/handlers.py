@@ -1,7 +1,5 @@
 """What a request of a random app does. Each kind of route is a method of ``Request``."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack, asynccontextmanager
 from random import Random

@@ -1,7 +1,5 @@
 """One customer's outage at a real pool of 15 connections, in virtual time. Eight quiet customers go on."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from dataclasses import dataclass, field

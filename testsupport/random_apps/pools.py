@@ -3,8 +3,6 @@
 Their connections are real, but run no queries: a query is a sleep. Only AnyIO's threads are stood in for, by tasks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from contextlib import ExitStack, asynccontextmanager, contextmanager

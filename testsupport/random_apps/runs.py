@@ -1,7 +1,5 @@
 """Runs an app under its traffic in virtual time, from the first second of its process."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import defaultdict

@@ -3,8 +3,6 @@
 All customers of an app send the same traffic, so none of them floods. Only ``flood_clients`` belong to one that does.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from random import Random
 

@@ -11,8 +11,6 @@ An app in which one customer's long requests want more than three quarters of a 
 such an app, so the rules 3 and 4 do not apply to it.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from .runs import Run, run_app

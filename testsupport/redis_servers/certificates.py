@@ -1,7 +1,5 @@
 """A self-signed certificate for loopback, created with ``openssl`` and valid for one day."""
 
-from __future__ import annotations
-
 import shutil
 import ssl
 import subprocess

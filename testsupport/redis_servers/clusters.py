@@ -1,7 +1,5 @@
 """Several real servers that belong together: a Redis Cluster, and a primary with a replica under a Sentinel."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 Each command has its own connection and timeout, so commands are safe from any thread and after a fork.
 """
 
-from __future__ import annotations
-
 import secrets
 import socket
 import ssl

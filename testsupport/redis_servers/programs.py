@@ -7,8 +7,6 @@ on Linux and macOS. The supervisor has its own session, so Ctrl-C reaches only t
 programs in order.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import re

@@ -4,8 +4,6 @@ It runs an event loop in its own thread, so it works with any test, sync or asyn
 when the call that sets it returns, on open connections too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Iterable

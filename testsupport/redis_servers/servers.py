@@ -1,7 +1,5 @@
 """A real Redis for tests: the server in ``EZTHROTTLE_TEST_REDIS_URL``, or a new one that can be killed and paused."""
 
-from __future__ import annotations
-
 import os
 import re
 import secrets

@@ -11,8 +11,6 @@ When stdin ends, or the parent is gone although a fork of it still holds the pip
 removed. The program is reaped here and nowhere else, so its process id cannot be reused while it is signalled.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import signal

@@ -1,7 +1,5 @@
 """Simulated services with known parameters, their access logs, and their true latencies with fair queues."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import dataclass
 from math import exp, inf, log

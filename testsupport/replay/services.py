@@ -3,8 +3,6 @@
 ``SLOTS`` in the environment puts a fair queue in front of them. A request's query is the time that it takes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import os

@@ -4,8 +4,6 @@ The observer is a pipe that all processes write to, each record in one write, so
 start is written after the slot was granted and an end before its release, so the observer never overcounts.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -4,8 +4,6 @@ A server's clock cannot be set. So in copies of the scripts, the commands that r
 publish are replaced by functions that use the test's clock (``SEAMS``).
 """
 
-from __future__ import annotations
-
 from ezthrottle_provider.redis_client.key_names import KeyNames
 from ezthrottle_provider.redis_client.scripts import Script
 from ezthrottle_provider.sharing.exchange.line_messages import LineRequest

@@ -1,7 +1,5 @@
 """Stands in for the sync threads of providers in virtual time. The scripts are the real ones, on a real server."""
 
-from __future__ import annotations
-
 from collections import Counter
 from functools import cache
 from itertools import count

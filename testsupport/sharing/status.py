@@ -1,7 +1,5 @@
 """Providers that publish their status to Redis, and helpers that read it."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing
 from typing import Any

@@ -1,7 +1,5 @@
 """Starts, kills and pauses worker processes, sends requests to them, and observes which requests run."""
 
-from __future__ import annotations
-
 import fcntl
 import http.client
 import json

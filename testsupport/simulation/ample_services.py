@@ -5,8 +5,6 @@ customer ``large`` always has half to three quarters of the work. Some routes ha
 drift.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import accumulate
 from math import ceil, inf

@@ -1,7 +1,5 @@
 """A pool of connections in a simulated process. Behind a queue, it takes turns as the app's real pools do."""
 
-from __future__ import annotations
-
 from collections import deque
 from contextvars import Context
 from math import inf

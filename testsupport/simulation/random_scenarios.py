@@ -7,8 +7,6 @@ without the queue, or with the ideal ``max_concurrent``. Tune on seeds below ``F
     python -m testsupport.simulation.random_scenarios flood 0 60    lists the wrong ones among these seeds
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 from dataclasses import replace

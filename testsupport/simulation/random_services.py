@@ -1,7 +1,5 @@
 """A random service with its usual traffic, and the things that happen to it without anybody's fault."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 from math import ceil, exp, log
 from random import Random

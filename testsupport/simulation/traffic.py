@@ -1,7 +1,5 @@
 """Random traffic for the simulation of the package, and summaries of what came of it."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Judges a scenario behind a queue, against the same service without one, or with the ideal limit."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from math import inf
 from statistics import median

@@ -1,7 +1,5 @@
 """What a limit adds to a call to another API, in the caller and in Redis, beside pyrate-limiter with a like store."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Callable, Iterator

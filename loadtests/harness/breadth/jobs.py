@@ -1,7 +1,5 @@
 """What a job client's methods cost in its process and in Redis, beside huey, and with few and many stored jobs."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack

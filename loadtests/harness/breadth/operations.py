@@ -1,7 +1,5 @@
 """How long an operator waits for a command or a page, while an app with 100,000 stored customers runs."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Iterator

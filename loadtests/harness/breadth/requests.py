@@ -1,7 +1,5 @@
 """What each feature adds to a request, in its server and in Redis. Three servers get the same requests at once."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import ExitStack, closing

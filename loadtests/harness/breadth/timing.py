@@ -1,7 +1,5 @@
 """CPU time of calls that take turns, so that the machine's speed cancels out."""
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Mapping

@@ -1,7 +1,5 @@
 """The incidents, and the clients that send them to a port on loopback. Times count from the start of the incident."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine

@@ -1,7 +1,5 @@
 """One incident on one server with one limiter, and whether it was contained."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

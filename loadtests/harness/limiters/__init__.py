@@ -4,6 +4,4 @@
 ``packages`` installs what only this comparison needs.
 """
 
-from __future__ import annotations
-
 __all__: list[str] = []

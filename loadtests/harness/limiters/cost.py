@@ -1,7 +1,5 @@
 """What a request that is served at once costs: the CPU time of its server and of Redis, and Redis's commands."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing

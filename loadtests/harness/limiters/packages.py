@@ -1,7 +1,5 @@
 """The packages that only the comparison needs: installed once into folders below ``build/``, for ``PYTHONPATH``."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

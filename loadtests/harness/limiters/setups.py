@@ -1,7 +1,5 @@
 """What is compared: a framework, a limiter and a store. Each setup gets its own server, and its own Redis."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager

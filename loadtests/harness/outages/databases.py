@@ -1,7 +1,5 @@
 """The database of a trial: its accounts, and what limits it. That is nothing, a few cores, or PgBouncer."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

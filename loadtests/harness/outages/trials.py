@@ -1,7 +1,5 @@
 """One outage on one stack with one limiter, and whether it was contained from its first second."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Sequence

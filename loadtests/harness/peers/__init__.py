@@ -6,6 +6,4 @@ ours. They run in processes of their own, which ``trials`` starts, and the libra
 as they ask for other versions than we do; so nothing here imports more than it needs.
 """
 
-from __future__ import annotations
-
 __all__: list[str] = []

@@ -1,7 +1,5 @@
 """The GET as a job of arq."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -3,8 +3,6 @@
 ``Destination`` starts it; ``python -m loadtests.harness.peers.destination`` is it, and prints its port.
 """
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The virtual environment of the peers: made once, below ``build/``, and used again."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

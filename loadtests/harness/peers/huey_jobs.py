@@ -1,7 +1,5 @@
 """The GET as a job of huey, in a SQLite file that is synchronised at each commit."""
 
-from __future__ import annotations
-
 import urllib3
 from huey import SqliteHuey
 

@@ -3,8 +3,6 @@
 python our_jobs.py URL STORE_FILE JOBS USERS parallel|serial
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from typing import Final

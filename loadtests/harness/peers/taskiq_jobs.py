@@ -1,7 +1,5 @@
 """The GET as a job of taskiq, with its fastest broker (a list: what is under way when a worker dies is lost)."""
 
-from __future__ import annotations
-
 import asyncio
 
 import aiohttp

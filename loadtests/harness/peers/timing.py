@@ -3,8 +3,6 @@
 python -m loadtests.harness.peers.timing PEER URL STORE [JOBS PRODUCERS]
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import sys

@@ -1,7 +1,5 @@
 """Trials of a comparison of job queues: each with processes and a store of its own, and a rate or no number."""
 
-from __future__ import annotations
-
 import math
 import subprocess
 import sys

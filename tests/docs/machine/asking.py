@@ -1,7 +1,5 @@
 """Ask an app that an example has made, ASGI or WSGI, in this process."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from typing import Any

@@ -1,7 +1,5 @@
 """``myapp.auth``, which the examples name: the accounts of an app."""
 
-from __future__ import annotations
-
 from ezthrottle_provider import Customer
 
 __all__ = ["customer"]

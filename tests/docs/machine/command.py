@@ -4,8 +4,6 @@ A server is started, and the block goes on when it takes requests. An installati
 there.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """An API for the recipes of SDKs: it rejects one request with a 429, and gives all others one answer."""
 
-from __future__ import annotations
-
 import json
 import os
 import ssl

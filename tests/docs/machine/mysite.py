@@ -1,7 +1,5 @@
 """``mysite``: a Django project as ``startproject`` makes it, for the examples that are pasted into one."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A Python session that the blocks of a page are pasted into: one request a line, one answer a line."""
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import json

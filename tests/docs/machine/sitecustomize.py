@@ -4,8 +4,6 @@
 are free ones, so that pages can be tried side by side.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import json
 import os

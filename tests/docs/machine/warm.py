@@ -4,8 +4,6 @@
 ``python SCRIPT ARGUMENTS``: the fork gets its streams, folder and variables, and does not outlive it.
 """
 
-from __future__ import annotations
-
 import gc
 import importlib
 import json

@@ -1,7 +1,5 @@
 """All output of a provider in one text, so that a test can look for what must not be in it."""
 
-from __future__ import annotations
-
 import logging
 
 from ezthrottle_provider.instrumentation import LimiterFailed

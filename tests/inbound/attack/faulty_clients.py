@@ -1,7 +1,5 @@
 """Faulty clients: they disconnect, reset, stall, send half a request, or read half a response."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import socket

@@ -1,7 +1,5 @@
 """Real ASGI servers in processes of their own, each on a port of its own, ended with all that they started."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import os

@@ -1,7 +1,5 @@
 """An app behind a fair queue, on a clock that the test moves, with everything that it may hold in one tuple."""
 
-from __future__ import annotations
-
 from ezthrottle_provider import ASGIFairQueue, Provider
 from ezthrottle_provider.testing import RecordingHook
 from testsupport.inbound.asgi_calls import Exchange, MovingClock, hello, turns

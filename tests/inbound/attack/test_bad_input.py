@@ -1,7 +1,5 @@
 """Hostile input: no exception of ours, no raw key anywhere, the app's own behaviour unchanged, every table bounded."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import logging

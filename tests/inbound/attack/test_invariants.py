@@ -4,8 +4,6 @@ Like the gate, the machine calls ``dispatch`` after each step that may have free
 passed in. What is checked is written at each invariant; the model keeps nothing but the tickets and the time.
 """
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """On real servers: whatever clients and handlers do, in the end no slot is in use, and nothing waits or is kept."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

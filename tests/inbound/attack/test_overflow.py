@@ -1,7 +1,5 @@
 """The scheduler's bounds: which requests are rejected or evicted, and which flows are kept."""
 
-from __future__ import annotations
-
 import pytest
 
 from ezthrottle_provider.scheduling import State

@@ -1,7 +1,5 @@
 """WebSockets on real servers: the handshake is gated, an open socket holds no slot, each customer may have a few."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 

@@ -1,7 +1,5 @@
 """``AcceptPause``: a busy process pauses its queue while clients disconnect before it accepts their requests."""
 
-from __future__ import annotations
-
 import pytest
 
 from ezthrottle_provider.inbound.concurrency.accept_pause import AcceptPause

@@ -1,7 +1,5 @@
 """``enforce = false``: nobody is delayed, and about as much is reported as the same config delays and rejects."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

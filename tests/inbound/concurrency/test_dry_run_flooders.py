@@ -1,7 +1,5 @@
 """A dry run names who would count as a flooder, and holds nobody back."""
 
-from __future__ import annotations
-
 import pytest
 
 from ezthrottle_provider import Provider

@@ -1,7 +1,5 @@
 """The gate: a request has its slot exactly while its ticket is granted, whoever carries it and however that ends."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections import Counter

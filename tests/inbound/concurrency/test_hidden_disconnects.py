@@ -3,8 +3,6 @@
 ``python -m tests.inbound.concurrency.test_hidden_disconnects FIRST LAST`` prints the useful work of more seeds.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 from dataclasses import dataclass, replace

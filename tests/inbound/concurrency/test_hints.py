@@ -1,7 +1,5 @@
 """``tuning_hints``: W020 and W021 fit what requests did before a fixed number of slots."""
 
-from __future__ import annotations
-
 import pytest
 
 from ezthrottle_provider.inbound.concurrency.gate import Gate

@@ -1,7 +1,5 @@
 """Overload: LIFO for customers whose clients disconnect, FIFO for all others, and no needless rejections."""
 
-from __future__ import annotations
-
 import pytest
 
 from ezthrottle_provider.scheduling import State

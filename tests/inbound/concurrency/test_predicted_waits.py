@@ -1,7 +1,5 @@
 """A predicted wait follows from the requests that are queued, not from other requests that ran before."""
 
-from __future__ import annotations
-
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 

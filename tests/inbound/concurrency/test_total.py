@@ -1,7 +1,5 @@
 """``max_concurrent_total`` in a provider: its reserve and its threads."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

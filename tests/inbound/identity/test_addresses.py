@@ -1,7 +1,5 @@
 """The client's address, with and without trusted proxies."""
 
-from __future__ import annotations
-
 import ipaddress
 import time
 

@@ -1,7 +1,5 @@
 """A customer whose credential changes with each request has its own limits. Made-up ones have the anonymous limits."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 

@@ -1,7 +1,5 @@
 """Which customer a key or an address belongs to."""
 
-from __future__ import annotations
-
 import dataclasses
 import gc
 import logging

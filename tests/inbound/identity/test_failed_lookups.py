@@ -1,7 +1,5 @@
 """A slow or failed ``resolve`` makes no customer anonymous, and its cache follows the provider's clock."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import closing

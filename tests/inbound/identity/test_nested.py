@@ -1,7 +1,5 @@
 """Calls with ``nested_headers``: each counts for the customer of the request that made it, whatever sends it."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

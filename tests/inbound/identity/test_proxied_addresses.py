@@ -1,7 +1,5 @@
 """Behind a proxy, callers are told apart on every server, or its log names the setting that hides them."""
 
-from __future__ import annotations
-
 import http.client
 import os
 import socket

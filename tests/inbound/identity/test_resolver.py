@@ -1,7 +1,5 @@
 """When the user's ``resolve`` is called, and for how long its results are cached."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import random

@@ -1,7 +1,5 @@
 """The ASGI wrapper by direct calls: it forwards messages, releases slots at the right time, and fails open."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

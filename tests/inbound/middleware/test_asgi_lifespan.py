@@ -1,7 +1,5 @@
 """Startup and shutdown of an ASGI app: config errors, servers that stop, and shared providers."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """The ASGI wrapper on both event loops that servers and tests run: asyncio and Trio."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Awaitable, Callable
 from functools import partial

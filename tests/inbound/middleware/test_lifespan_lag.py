@@ -1,7 +1,5 @@
 """An event loop is stalled only while it serves requests. Its app may block it to start up and to shut down."""
 
-from __future__ import annotations
-
 from contextlib import asynccontextmanager
 
 import anyio

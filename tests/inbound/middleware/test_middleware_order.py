@@ -1,7 +1,5 @@
 """Middleware in the wrong order causes a warning at startup, which gives the right order."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """``max_streams`` holds for the customer that the app names, also with keys and addresses that are new."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 

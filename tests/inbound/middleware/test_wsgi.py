@@ -1,7 +1,5 @@
 """WSGI: a request has its slot from its turn to the end of its body, and its response has rate-limit headers."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import gc

@@ -1,7 +1,5 @@
 """Calls a WSGI app behind a queue directly, as a server would."""
 
-from __future__ import annotations
-
 from ezthrottle_provider import Provider, WSGIFairQueue
 from ezthrottle_provider.testing import FakeClock, RecordingHook
 

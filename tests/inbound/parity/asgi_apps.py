@@ -4,8 +4,6 @@ A stack is middleware as users write it. ``/inside/NAME/`` has the queue inside 
 ``/plain/NAME/`` is the same app without a queue; ``/greedy/NAME/`` has a bad one, which the test must detect.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import zlib

@@ -1,7 +1,5 @@
 """What the ASGI and WSGI apps share, above all the capture of their Sentry errors and Prometheus counts."""
 
-from __future__ import annotations
-
 import gc
 import logging
 import resource

@@ -1,7 +1,5 @@
 """Django with what is usual there, for both kinds of servers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Any, Final

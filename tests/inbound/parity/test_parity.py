@@ -5,8 +5,6 @@ Each run tries some stacks on the servers in ``QUICK``. `make test-extended` tri
 EZTHROTTLE_TEST_FULL_PARITY=1 in all ``CASES``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import os

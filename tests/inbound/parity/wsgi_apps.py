@@ -3,8 +3,6 @@
 In ``/inside/NAME/`` the queue is the framework's integration, in ``/outside/NAME/`` a ``WSGIFairQueue`` around it all.
 """
 
-from __future__ import annotations
-
 import gc
 import json
 import time

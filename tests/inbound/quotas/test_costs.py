@@ -1,7 +1,5 @@
 """Quotas in requests and other units, combined and per route, with the costs that the app reports."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 

@@ -1,7 +1,5 @@
 """A dry run and a partial rollout predict what enforcement does."""
 
-from __future__ import annotations
-
 import random
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """What a plan bills, case by case, on each store. ``tests/ledger/invoice_judge.py`` mixes the cases at random."""
 
-from __future__ import annotations
-
 import csv
 import sqlite3
 from contextlib import ExitStack, closing, suppress
@@ -69,7 +67,7 @@ class Shop:
 
 @pytest.fixture(params=["memory", "file", "Redis"])
 def shop(request, tmp_path, monkeypatch):
-    monkeypatch.setattr("ezthrottle_provider.inbound.quotas.periods.calendar_clock", lambda clock: clock)
+    monkeypatch.setattr("ezthrottle_provider.inbound.accounting.calendar_clock", lambda clock: clock)
     monkeypatch.chdir(tmp_path)
     options = {} if request.param == "memory" else {"usage_db": "usage.db"}
     if request.param == "Redis":

@@ -1,7 +1,5 @@
 """``take_quota`` with a ``key``: a quota by any value of the request, beside the caller's."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

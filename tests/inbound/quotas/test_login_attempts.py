@@ -1,7 +1,5 @@
 """A quota on failures while many logins run at once: correct ones get in, and wrong ones cannot exceed it."""
 
-from __future__ import annotations
-
 import asyncio
 
 import httpx

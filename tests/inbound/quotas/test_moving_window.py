@@ -1,7 +1,5 @@
 """``strategy = "moving-window"`` in apps: on a tier, a route and a view, in memory and over three workers."""
 
-from __future__ import annotations
-
 import random
 from concurrent.futures import ThreadPoolExecutor
 

@@ -1,7 +1,5 @@
 """Neither a change of time zone nor a new worker gives a customer its quota again."""
 
-from __future__ import annotations
-
 import socket
 import sqlite3
 import sys

@@ -1,7 +1,5 @@
 """Periods are those of the calendar in UTC."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 import pytest

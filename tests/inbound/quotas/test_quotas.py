@@ -1,7 +1,5 @@
 """A quota admits exactly its amount, per customer and period."""
 
-from __future__ import annotations
-
 import gc
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The log names the quota that has rejected a request, and where it is set."""
 
-from __future__ import annotations
-
 import pytest
 from flask import Flask, request
 

@@ -1,7 +1,5 @@
 """A quota in "calls" counts requests unless the config lists calls, and a unit that nothing reports is warned of."""
 
-from __future__ import annotations
-
 from contextlib import contextmanager
 
 import pytest

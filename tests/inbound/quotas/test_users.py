@@ -1,7 +1,5 @@
 """Two people never share an account, and a framework's user keeps what an earlier release has counted for it."""
 
-from __future__ import annotations
-
 import time
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """A quota on wrong keys rejects no valid customer, and parallel guesses at a second factor cannot exceed it."""
 
-from __future__ import annotations
-
 import asyncio
 
 import httpx

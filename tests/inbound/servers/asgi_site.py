@@ -3,8 +3,6 @@
 The file ``arrived`` gets a byte for each request, and ``/slow`` ends when there is a file ``released``.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import anyio

@@ -1,7 +1,5 @@
 """Runs a real ASGI or WSGI server on a Unix socket, with its own config file and log."""
 
-from __future__ import annotations
-
 import http.client
 import os
 import signal

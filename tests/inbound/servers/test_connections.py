@@ -1,7 +1,5 @@
 """Servers that hand over the connection of a WSGI request: the client's disconnect is seen through each of them."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 import sys

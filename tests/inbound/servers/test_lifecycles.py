@@ -3,8 +3,6 @@
 The servers listen on unix sockets, where a request has no client address, only what the proxy in front says.
 """
 
-from __future__ import annotations
-
 import http.client
 import signal
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The internals of servers that the queue reads exist, and a version without them counts as unknown."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import os

@@ -1,7 +1,5 @@
 """The sources of the worker count that need no real server, and the warning if it is unknown."""
 
-from __future__ import annotations
-
 import importlib
 import sys
 from types import SimpleNamespace

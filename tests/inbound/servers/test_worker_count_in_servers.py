@@ -1,7 +1,5 @@
 """The worker count in each real server, while workers are replaced, and under an unknown launcher."""
 
-from __future__ import annotations
-
 import http.client
 import re
 import signal

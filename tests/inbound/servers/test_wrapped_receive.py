@@ -1,7 +1,5 @@
 """A queued request is dropped when its client leaves, also if other middleware has wrapped ``receive``."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 

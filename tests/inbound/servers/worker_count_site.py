@@ -1,7 +1,5 @@
 """The app that ``test_worker_count_in_servers`` starts. It responds with its pid and the worker count."""
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Awaitable, Callable, Iterable

@@ -1,7 +1,5 @@
 """W010 needs evidence of a proxy that a caller from the internet cannot forge."""
 
-from __future__ import annotations
-
 import pytest
 
 from ezthrottle_provider import Provider

@@ -1,7 +1,5 @@
 """W063 is for processes that serve requests without a middleware, and not for their tests, scripts and workers."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

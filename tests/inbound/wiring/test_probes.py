@@ -1,7 +1,5 @@
 """W065 tells health probes from endpoints with similar names."""
 
-from __future__ import annotations
-
 import flask
 import pytest
 

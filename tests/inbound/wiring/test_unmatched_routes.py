@@ -1,7 +1,5 @@
 """W064 knows the ways in which a path reaches a view, and stays silent where it cannot know."""
 
-from __future__ import annotations
-
 import gc
 import itertools
 import sys

@@ -1,7 +1,5 @@
 """A pool that enters its claims late, from its journal, decides like one that enters each at once."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """The same two routes in each framework, configured as a ``Setup`` says."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing, contextmanager
 

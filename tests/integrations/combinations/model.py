@@ -1,7 +1,5 @@
 """A setup with one quota, and a reference model of what its requests must lead to."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass
 from random import Random

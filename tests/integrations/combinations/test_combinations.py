@@ -1,7 +1,5 @@
 """A quota holds in each combination of framework, identity, place, strategy, shared queue and Redis, or is reported."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from dataclasses import replace

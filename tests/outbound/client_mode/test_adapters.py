@@ -1,7 +1,5 @@
 """The transports work with their clients' features: proxies, copies, Trio, uploads and the retries of SDKs."""
 
-from __future__ import annotations
-
 import copy
 import io
 import logging

@@ -1,7 +1,5 @@
 """The middleware for aiohttp keeps the limits, retries what is safe, and leaves each body to the application."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

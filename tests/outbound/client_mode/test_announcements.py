@@ -1,7 +1,5 @@
 """What an API announces to one process holds for all, from their next call on. Each pacer here stands for a process."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

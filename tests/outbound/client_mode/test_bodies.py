@@ -1,7 +1,5 @@
 """The transports find a rate-limit error in any form of body, buffer no stream, and resend files."""
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import io

@@ -1,7 +1,5 @@
 """The hook gives each attempt of botocore its turn. All clients have a mock as their endpoint."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, suppress
 from typing import Any

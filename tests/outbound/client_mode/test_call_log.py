@@ -1,7 +1,5 @@
 """A call says at DEBUG how long it has waited, for what, and why it is sent again."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

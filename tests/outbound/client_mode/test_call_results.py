@@ -1,7 +1,5 @@
 """``Throttle.call`` reads successes too: generators, usage and errors in a 200. It tells keys and functions apart."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import json

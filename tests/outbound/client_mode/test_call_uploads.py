@@ -1,7 +1,5 @@
 """A retry sends the same data, or is not made."""
 
-from __future__ import annotations
-
 import io
 import time
 from functools import partial

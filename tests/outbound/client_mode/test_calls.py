@@ -1,7 +1,5 @@
 """A ``Throttle`` runs a function, finds the response in what that returns or raises, and repeats it if that is safe."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Client mode: unmodified SDKs, retries, concurrency slots, and a rate shared through a real Redis."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Each option of the httpx and requests transports takes effect, or logs a warning that it does not."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import logging

@@ -1,7 +1,5 @@
 """The closed-loop example: the middleware announces each customer's rate, and clients in client mode follow it."""
 
-from __future__ import annotations
-
 import re
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """An error costs no more than it must: its limits end, it closes only what it is about, and no call gives up early."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from math import inf

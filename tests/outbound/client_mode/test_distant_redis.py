@@ -1,7 +1,5 @@
 """A slow Redis is not an absent Redis: a request waits for its answer, and only a failed call begins an outage."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Iterator

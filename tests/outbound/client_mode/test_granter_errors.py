@@ -1,7 +1,5 @@
 """An error while the pacer looks at one request fails that request, wherever the request stands in the line."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Callable

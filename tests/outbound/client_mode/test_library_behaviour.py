@@ -1,7 +1,5 @@
 """With an adapter, an HTTP client still returns as early as without it, and slow calls do not hold up quick ones."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import threading

@@ -1,7 +1,5 @@
 """Waiting costs nothing: the pacer's work for each second and each request does not grow with the waiters."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

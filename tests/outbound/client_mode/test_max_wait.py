@@ -1,7 +1,5 @@
 """``max_wait`` limits a transport's wait for the rate limit, apart from the network's timeouts."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import pickle

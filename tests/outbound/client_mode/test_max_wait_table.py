@@ -3,8 +3,6 @@
 The cases of one entry point run at once, each with an API key of its own.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

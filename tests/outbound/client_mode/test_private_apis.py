@@ -3,8 +3,6 @@
 The hooks of the address guard are tested in ``test_client_options``.
 """
 
-from __future__ import annotations
-
 import io
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """The engine and the transports use a destination's full rate, and never exceed it."""
 
-from __future__ import annotations
-
 import threading
 import time
 from statistics import median

@@ -3,8 +3,6 @@
 The manual's table of SDKs is compared with ``SDKS``, so it says only what these tests show.
 """
 
-from __future__ import annotations
-
 import io
 import json
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The SDKs of OpenAI, Anthropic and Stripe through our transports: no call fails that succeeds without them."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from typing import Any

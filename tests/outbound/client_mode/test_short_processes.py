@@ -1,7 +1,5 @@
 """A process that makes one call and ends leaves Redis as a lasting one would. The next starts from what Redis knows."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """However a response ends, its slot comes back at once, though the response is kept and garbage is not collected."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from collections.abc import Iterator

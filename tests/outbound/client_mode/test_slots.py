@@ -1,7 +1,5 @@
 """Processes lease the slots of a concurrency limit from a real Redis."""
 
-from __future__ import annotations
-
 import random
 import secrets
 from collections import Counter

@@ -1,7 +1,5 @@
 """A request that cannot start within its timeout fails without waiting for it; one that may still start waits."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Any call can take its turn in the public block."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The users of one API key take turns in a transport, however many requests one of them has queued."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """The private names of aiohttp work as ``aiohttp_compat`` expects, and so does its fallback."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncIterator

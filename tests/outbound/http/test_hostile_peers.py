@@ -1,7 +1,5 @@
 """A destination that violates HTTP or stalls fails its own job with a reason, and delays no other job."""
 
-from __future__ import annotations
-
 import gzip
 import inspect
 import logging

@@ -1,7 +1,5 @@
 """The HTTP/1.1 transport: keep-alive connections, large bodies, invalid headers and timeouts."""
 
-from __future__ import annotations
-
 import asyncio
 from math import inf
 from typing import Any

@@ -1,7 +1,5 @@
 """How a request is built: its URL, redirects, rate limit key, idempotency key and body."""
 
-from __future__ import annotations
-
 from uuid import UUID
 
 import pytest

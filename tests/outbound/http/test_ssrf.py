@@ -1,7 +1,5 @@
 """No spelling, name or redirect leads a job to what only this machine can reach."""
 
-from __future__ import annotations
-
 import pytest
 from aiohttp import web
 

@@ -1,7 +1,5 @@
 """The tokens that a response reports are found in every format, however the body is split."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import random

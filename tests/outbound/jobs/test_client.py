@@ -1,7 +1,5 @@
 """The job clients: submitting, waiting, cancelling, and their errors."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

@@ -1,7 +1,5 @@
 """``ezthrottle jobs`` and ``ezthrottle worker``, run as a user would."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """An idempotency key identifies one job, which runs once however it is submitted."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """The Prometheus metrics of the outbound engine."""
 
-from __future__ import annotations
-
 import time
 
 from aiohttp import web

@@ -1,7 +1,5 @@
 """Failures stay to be looked at, resent events keep their order, and no client's settings are dropped unnoticed."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

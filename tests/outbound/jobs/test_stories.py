@@ -1,7 +1,5 @@
 """An operator sees why a destination has refused a job, but no secret of the job or of the response."""
 
-from __future__ import annotations
-
 import time
 from base64 import b64encode
 

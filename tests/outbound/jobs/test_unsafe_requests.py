@@ -1,7 +1,5 @@
 """A POST acts once, a result tells the truth, and a fallback or another region takes over when it should."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

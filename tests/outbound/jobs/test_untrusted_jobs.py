@@ -1,7 +1,5 @@
 """Invalid, corrupt and malicious jobs: each is rejected with its field or fails alone, and none causes SSRF."""
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import socket

@@ -4,8 +4,6 @@ The API's own log is the oracle. No request acts twice unless its job has asked 
 of something that was done.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

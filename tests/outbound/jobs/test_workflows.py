@@ -1,7 +1,5 @@
 """Workflows through the public API: follow-up jobs, fallbacks, and the id under which a result is reported."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -1,7 +1,5 @@
 """A customer floods a service with a few connections, while a quiet one sends requests at a steady rate."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from math import ceil

@@ -1,7 +1,5 @@
 """Ordinary services of kinds that the random scenarios lack: streams, the CPU, browsers, few threads, one customer."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """With nothing set, an ordinary service is as quick as without the queue, and rejects nobody."""
 
-from __future__ import annotations
-
 import pytest
 
 from testsupport.marks import extended_except

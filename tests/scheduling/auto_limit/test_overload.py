@@ -1,7 +1,5 @@
 """With nothing set, a flood that is there from the start does little harm to a quiet customer."""
 
-from __future__ import annotations
-
 import pytest
 
 from testsupport.marks import extended_except

@@ -1,7 +1,5 @@
 """A few random scenarios of each kind, as a guard against regressions; ``bench_auto_limit_simulated`` runs more."""
 
-from __future__ import annotations
-
 import logging
 
 import pytest

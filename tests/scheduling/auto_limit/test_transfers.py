@@ -1,7 +1,5 @@
 """Slow connections, from 4 kB/s to 10 MB/s, cause no request to be delayed, closed or rejected."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from math import exp, log
 from random import Random

@@ -7,8 +7,6 @@ that waits. It does so soon after it came: clients that leave after a long wait 
 requests are rejected.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from heapq import heappop, heappush
 from random import Random

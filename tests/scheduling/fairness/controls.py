@@ -6,8 +6,6 @@ sparse customers: a scenario that it fails is wrong. Its subclasses have one def
 known for, and the judge must see them.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from math import inf
 

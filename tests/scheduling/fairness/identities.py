@@ -3,8 +3,6 @@
 Gains and parts are slot-seconds over up to 60 s of simulated time, with the scheduler's own bounds on queues and waits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from .simulator import Policy, Simulator

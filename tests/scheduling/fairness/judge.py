@@ -14,8 +14,6 @@ any customer in any window. A closed-loop client whose threads are within 1.5 ti
 for its own response, so the best of schedulers shows 13 % there.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field

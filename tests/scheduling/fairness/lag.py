@@ -14,8 +14,6 @@ A request counts when it ends, with what it was charged in the end: the theorem 
 scheduler believed in between, its estimates, is not asked for.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import combinations

@@ -11,8 +11,6 @@ ideal that a scheduler of whole requests can only approach.
 Everything is in slot-seconds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise

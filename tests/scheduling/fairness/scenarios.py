@@ -4,8 +4,6 @@ Each is built so that a shared FIFO and a server without a limit fail it: where 
 and where the weights are equal the threads are not.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 

@@ -8,8 +8,6 @@ notices.
 A response comes before its client's next request: ``finish``, then ``dispatch``, then the ``submit`` of that thread.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from heapq import heappop, heappush

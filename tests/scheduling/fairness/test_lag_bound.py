@@ -5,8 +5,6 @@ newcomers, and customers that go and come back: half of them in long runs, half 
 is known. `make test-extended` takes 100,000 of them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import combinations, pairwise
 

@@ -1,7 +1,5 @@
 """A regular caller gets its turns while callers that have never sent a request keep all slots in use."""
 
-from __future__ import annotations
-
 from itertools import count
 
 import pytest

@@ -1,7 +1,5 @@
 """The oracle itself, against examples from textbooks and against what max-min fairness means."""
 
-from __future__ import annotations
-
 from math import inf, isclose
 
 import pytest

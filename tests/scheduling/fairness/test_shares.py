@@ -4,8 +4,6 @@ The comparison is tested as well: an ideal scheduler passes, a shared queue fail
 defects of fair queues is caught.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

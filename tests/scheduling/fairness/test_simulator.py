@@ -1,7 +1,5 @@
 """The simulated server: time, sharing of processors, and measurements that add up whatever the policy does."""
 
-from __future__ import annotations
-
 import pytest
 
 from .controls import NoLimit, SharedFifo

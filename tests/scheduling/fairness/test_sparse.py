@@ -1,7 +1,5 @@
 """A customer with few requests waits little, and one that bursts and idles gets no more than its share."""
 
-from __future__ import annotations
-
 import pytest
 
 from ezthrottle_provider.scheduling import Scheduler

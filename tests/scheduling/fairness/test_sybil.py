@@ -1,7 +1,5 @@
 """Minting identities gains nothing: neither many keys at one address, nor many addresses."""
 
-from __future__ import annotations
-
 import pytest
 
 from ezthrottle_provider.scheduling import Scheduler

@@ -1,7 +1,5 @@
 """Sources of requests: closed-loop clients with threads, and open-loop streams that do not wait for responses."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from math import inf
 

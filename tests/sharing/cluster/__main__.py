@@ -3,8 +3,6 @@
 python -m tests.sharing.cluster --seed 123 --steps 1000 [--mutant leases_never_expire]
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Fault injection: paused and crashed processes, and a store that is down, flushed, failed over or set back."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from copy import deepcopy
 from math import inf

@@ -3,8 +3,6 @@
 The oracle is one server: a single queue with the same limits, which needs no Redis.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field
 from heapq import heapify, heappop, heappush

@@ -3,8 +3,6 @@
 The store applies the rules in Python. ``tests/ledger/test_claims.py`` shows that the script in Redis does the same.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from functools import partial
 from math import inf

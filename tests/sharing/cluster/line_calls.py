@@ -1,7 +1,5 @@
 """Single calls of ``line.lua`` on a real server, at a time that the test sets, and what they have stored."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass
 from hashlib import blake2b

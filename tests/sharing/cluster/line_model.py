@@ -7,8 +7,6 @@ After a loss of data, Redis cannot count the slots of a process that has not rep
 once a message shows the loss; until one does, the limit holds only among the processes that it knows.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field, replace
 from itertools import count

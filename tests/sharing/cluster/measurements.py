@@ -1,7 +1,5 @@
 """An independent record of what happened in a simulation, against which the invariants are checked."""
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from dataclasses import dataclass
 from math import inf

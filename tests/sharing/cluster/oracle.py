@@ -12,8 +12,6 @@ The workers share a Redis, or with ``--machine`` a ledger's file.
     python -m tests.sharing.cluster.oracle [--machine] [FIRST_SEED [SEEDS [KIND ...]]]
 """
 
-from __future__ import annotations
-
 import sys
 from itertools import count
 from math import inf

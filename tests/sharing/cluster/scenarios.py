@@ -3,8 +3,6 @@
 Each seed has only some kinds of faults and limits, because faults that always occur together could hide each other.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from random import Random

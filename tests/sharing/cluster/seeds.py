@@ -1,7 +1,5 @@
 """Runs one seed of the cluster simulation, and describes a failure."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 
 from redis import Redis

@@ -4,8 +4,6 @@ A load balancer does this to long-lived connections. Each process sees only a pa
 costs are not known in advance.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from random import Random

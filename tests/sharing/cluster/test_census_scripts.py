@@ -1,7 +1,5 @@
 """``bursts.lua`` and ``census.lua`` on a real server. Their sums are those of the latest live messages."""
 
-from __future__ import annotations
-
 from collections import Counter
 from math import inf, nan
 from zlib import crc32

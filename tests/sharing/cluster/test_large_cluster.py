@@ -1,7 +1,5 @@
 """More processes than slots, and a hundred: each customer gets its turn, and Redis has time for all."""
 
-from __future__ import annotations
-
 from functools import cache
 
 import pytest

@@ -1,7 +1,5 @@
 """``line.lua`` keeps its invariants through any order of requests, messages and faults (``line_model.py``)."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

@@ -1,7 +1,5 @@
 """Examples of ``line.lua`` on a real server: its arguments, order, spare slots, reserve, bounds and cost."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 from itertools import product

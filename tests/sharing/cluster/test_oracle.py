@@ -1,7 +1,5 @@
 """Many workers treat their customers as one queue does, also while messages are lost and Redis is down."""
 
-from __future__ import annotations
-
 from math import inf
 
 import pytest

@@ -1,7 +1,5 @@
 """A customer's rate and concurrency limits hold over many workers, and are used in full. Also through faults."""
 
-from __future__ import annotations
-
 from math import inf
 from random import Random
 

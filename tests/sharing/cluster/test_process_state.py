@@ -1,7 +1,5 @@
 """``ProcessState`` message by message: charges, slots and outages."""
 
-from __future__ import annotations
-
 import pytest
 import redis
 

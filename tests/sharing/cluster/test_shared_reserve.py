@@ -1,7 +1,5 @@
 """``max_concurrent_total`` keeps its reserve over all workers: whatever one customer holds, the others get a slot."""
 
-from __future__ import annotations
-
 import pytest
 import redis
 

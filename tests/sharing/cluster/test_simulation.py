@@ -3,8 +3,6 @@
 4 seeds of 1,000 steps each, in `make test-extended` 50.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

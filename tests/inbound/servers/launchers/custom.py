@@ -1,7 +1,5 @@
 """Serves an app in three processes that it starts itself: ``python -m launchers.custom fork``, or ``spawn``."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import socket

@@ -1,7 +1,5 @@
 """granian as on systems where it starts its workers anew instead of forking them."""
 
-from __future__ import annotations
-
 import multiprocessing
 
 from granian.cli import entrypoint

@@ -1,7 +1,5 @@
 """Calls that block on a client, for the tests of closing it."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Iterator

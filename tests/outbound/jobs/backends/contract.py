@@ -3,8 +3,6 @@
 A job either runs at once and is waited for, or is scheduled for a distant time. So no result depends on timing.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from dataclasses import dataclass

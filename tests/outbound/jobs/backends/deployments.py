@@ -1,7 +1,5 @@
 """Each way in which a client can reach an engine."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import json

@@ -1,7 +1,5 @@
 """Closing a client ends every call that is blocked on it, with any backend."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """Every client keeps one contract (``contract.py``), wherever its engine runs and whichever store it has."""
 
-from __future__ import annotations
-
 import inspect
 import re
 import time

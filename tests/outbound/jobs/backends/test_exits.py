@@ -1,7 +1,5 @@
 """The engine inside its host program: interpreter exit, a start during an outage, gevent and forks."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Several processes share one SQLite store: the owner runs the engine, and a peer takes over when it exits."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

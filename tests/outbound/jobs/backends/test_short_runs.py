@@ -1,7 +1,5 @@
 """Programs that run briefly, or create a client for each task, are ordinary users of a store."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import threading

@@ -1,7 +1,5 @@
 """A client's tracing applies to all that its process submits and sends, whoever owns the SQLite file."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

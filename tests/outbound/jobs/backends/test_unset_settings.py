@@ -1,7 +1,5 @@
 """A client of another process's SQLite store is never refused over a setting that it did not make."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Helpers for the tests of jobs that wait."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Helpers for the tests of workers on a single Redis server."""
 
-from __future__ import annotations
-
 from math import inf
 
 from ezthrottle_provider.outbound.client import EZThrottle

@@ -1,7 +1,5 @@
 """Users' limits, totals, tenants and redirects, each together with wait reasons, ``resume`` and ``max_wait``."""
 
-from __future__ import annotations
-
 import json
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A 429 or a stalled request delays only the requests in its scope, both for jobs and for the httpx transport."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import secrets

@@ -1,7 +1,5 @@
 """No accepted job is lost when the engine is killed, whenever that happens."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The ``headers`` function of a destination supplies credentials before each request, and again after a 401."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import itertools

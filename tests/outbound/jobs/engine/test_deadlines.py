@@ -1,7 +1,5 @@
 """A job without a limit of its own is retried for a day from its first response, also by another engine."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -1,7 +1,5 @@
 """The users of a key share its rate by weight, however many jobs each of them has queued."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Mapping
 from itertools import count

@@ -1,7 +1,5 @@
 """Idle keys and users cost an engine no work, and are eventually evicted."""
 
-from __future__ import annotations
-
 import cProfile
 import gc
 import pstats

@@ -1,7 +1,5 @@
 """Starting a job takes the same work, however many other API keys wait for its destination."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

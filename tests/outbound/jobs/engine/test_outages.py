@@ -1,7 +1,5 @@
 """A store that fails for a while, such as a full disk or a frozen Redis, loses no job and repeats no request."""
 
-from __future__ import annotations
-
 import asyncio
 import resource
 import sqlite3

@@ -1,7 +1,5 @@
 """When short requests fill a concurrency limit, a worker gets its next job in advance, and the limit still holds."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Iterator

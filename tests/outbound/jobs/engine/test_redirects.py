@@ -1,7 +1,5 @@
 """Each redirect of a job counts against the limits of the host that it leads to."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 

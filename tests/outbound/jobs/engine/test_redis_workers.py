@@ -1,7 +1,5 @@
 """Workers on one Redis share their queues, rates and concurrency limits, and any of them may die."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import threading

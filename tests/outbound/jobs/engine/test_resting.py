@@ -3,8 +3,6 @@
 Most tests put off the renewals, so that only the mechanism under test can wake a worker. A control breaks it.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """After a signal, ``worker`` and ``serve`` let requests in flight finish, unless a second signal arrives."""
 
-from __future__ import annotations
-
 import threading
 import time
 from functools import partial

@@ -1,7 +1,5 @@
 """Why a job waits, and what ends the wait: ``resume``, or a raised limit."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

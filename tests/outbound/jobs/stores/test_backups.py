@@ -1,7 +1,5 @@
 """Backups: complete while jobs are submitted, and restored without repeating requests or losing the API keys."""
 
-from __future__ import annotations
-
 import threading
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """When a worker contacts Redis although it has no commands."""
 
-from __future__ import annotations
-
 from math import inf
 
 import pytest

@@ -1,7 +1,5 @@
 """Linked jobs in every state and with every event: the store is compared with a model."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from functools import partial

@@ -1,7 +1,5 @@
 """Lists of jobs: complete for each tenant, and without loading the results, which may be gigabytes."""
 
-from __future__ import annotations
-
 import random
 import time
 import tracemalloc

@@ -1,7 +1,5 @@
 """Jobs whose encryption key is missing wait for it and are logged; a variant of the key decrypts them."""
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import time

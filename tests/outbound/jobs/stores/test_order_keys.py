@@ -1,7 +1,5 @@
 """Jobs with one order key run one after another, without delaying other jobs."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

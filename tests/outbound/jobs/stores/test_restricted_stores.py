@@ -1,7 +1,5 @@
 """Stores with restrictions: a Redis that denies INFO or long commands, and an old SQLite."""
 
-from __future__ import annotations
-
 import re
 import sqlite3
 from contextlib import closing

@@ -3,8 +3,6 @@
 Many other test files also run on a cluster; ``tests/outbound/conftest.py`` lists them.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """The SQLite store: accepted jobs are durable, whatever else fails."""
 
-from __future__ import annotations
-
 import shutil
 import signal
 import sqlite3

@@ -1,7 +1,5 @@
 """In every store, each operation changes the state of a job only as ``TRANSITIONS`` allows."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future

@@ -1,7 +1,5 @@
 """A failed webhook names its receiver and its cause, and a receiver's waiting events can get new credentials."""
 
-from __future__ import annotations
-
 import socket
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """An application's own events as webhooks, with an embedded engine and through a server."""
 
-from __future__ import annotations
-
 import base64
 import json
 import time

@@ -1,7 +1,5 @@
 """Receiving a webhook in each framework: a signed one is parsed, and any other is rejected."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping
 

@@ -1,7 +1,5 @@
 """A delivery is retried on a fixed schedule, regardless of the response and of other receivers at its host."""
 
-from __future__ import annotations
-
 import json
 import random
 from collections import Counter

@@ -1,7 +1,5 @@
 """A result reaches its webhooks, signed, also when a receiver is down for a while."""
 
-from __future__ import annotations
-
 import base64
 import json
 import time

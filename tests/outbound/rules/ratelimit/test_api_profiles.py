@@ -1,7 +1,5 @@
 """Profiles whose limits are in a body, or in no response at all, for jobs and for both transports."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

@@ -1,7 +1,5 @@
 """The table of known APIs, with responses written after each API's documentation."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Budgets in tokens and other units: cost estimates, reservations, and the remainders that an API reports."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

@@ -1,7 +1,5 @@
 """How the scope of a 429 is found: the whole key or a part of it. In virtual time."""
 
-from __future__ import annotations
-
 from itertools import permutations
 
 import pytest

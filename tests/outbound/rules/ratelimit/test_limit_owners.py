@@ -1,7 +1,5 @@
 """Whose limit a request counts against: a user's with any token, or that of a key in any header."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """An API that sends nothing but 429 gets a rate that is learnt from them. In virtual time, against random APIs."""
 
-from __future__ import annotations
-
 import heapq
 import random
 from collections import deque

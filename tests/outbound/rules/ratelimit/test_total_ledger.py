@@ -1,7 +1,5 @@
 """The ledger of a total: its rules in virtual time, and the same answers from Redis."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Iterator

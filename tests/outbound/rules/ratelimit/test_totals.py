@@ -1,7 +1,5 @@
 """``rps_total`` and ``budget_total``: one limit over all API keys, for jobs and transports."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Many calls to an API of which one response in a hundred is late, and how long they took."""
 
-from __future__ import annotations
-
 import asyncio
 import multiprocessing
 import random

@@ -1,7 +1,5 @@
 """Makes a route fail under load, and measures how many requests and jobs that costs."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

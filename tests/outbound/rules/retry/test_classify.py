@@ -1,7 +1,5 @@
 """The classification of responses from real APIs, after their documentation: headers, codes and bodies."""
 
-from __future__ import annotations
-
 import gzip
 import json
 

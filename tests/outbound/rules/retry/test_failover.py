@@ -1,7 +1,5 @@
 """Failover and hedging: which route a request takes, and what a failing route costs."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import threading

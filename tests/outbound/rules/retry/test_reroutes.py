@@ -1,7 +1,5 @@
 """Only a move to another route uses up ``max_reroutes``."""
 
-from __future__ import annotations
-
 import pytest
 from aiohttp import web
 

@@ -1,7 +1,5 @@
 """The retry policy, the retry budget and the rate limiter, in virtual time."""
 
-from __future__ import annotations
-
 from bisect import insort
 from collections.abc import Callable
 from typing import Any
