@@ -12,7 +12,9 @@ from uvicorn.server import ServerState
 from ezthrottle_provider.gateway.server import BoundedProtocol, ProxyProtocol, make_runner
 
 OVERRIDDEN = [
-    name for name, value in (vars(ProxyProtocol) | vars(BoundedProtocol)).items() if inspect.isfunction(value)
+    name
+    for name, value in (vars(ProxyProtocol) | vars(BoundedProtocol)).items()
+    if inspect.isfunction(value) and name != "__annotate_func__"
 ]
 
 

@@ -18,7 +18,7 @@ provider = Provider(**json.loads(sys.argv[1]))
 for line in sys.stdin:
     for customer, limits in json.loads(line):
         provider.limit(customer, **limits)
-    provider.controls.send_changes()
+    provider.runtime.redis.sync_changes()
     print(json.dumps({name: [one.weight, one.rps] for name, one in provider.config.customers.items()}))
 """
 
