@@ -10,8 +10,10 @@ concurrency limits, and ``holdings`` a process's part in it, with ``equal_parts`
 the store     ``file_store``, ``sql/step``     ``redis_store``, ``lua/step``
 the limits    ``file_limits``, ``totals``      ``lua/limits``
 the usage     ``file_report``, ``sql/usage``   ``redis_report``, ``lua/usage``
+as a whole    ``file_book``                    ``redis_book``
+housekeeping  ``file_upkeep``                  ``redis_eviction``
 ============  ===============================  ===============================
 
-``usage`` says what is kept for the report, and ``importing`` adds a file to Redis. ``file_format`` and
-``redis_migration`` open what earlier releases have stored.
+``usage`` says what is kept for the report. ``moves`` keeps it whole when an app's store changes, and ``backup`` copies
+the file. ``file_format`` and ``redis_migration`` open what earlier releases have stored.
 """

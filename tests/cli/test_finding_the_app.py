@@ -10,6 +10,7 @@ from click.testing import CliRunner
 from ezthrottle_provider import Customer, Provider
 from ezthrottle_provider.cli import main
 from testsupport.helpers import until
+from testsupport.inbound.usage_rows import without_source
 from testsupport.servers import EZTHROTTLE
 
 SECRET = "s" * 32
@@ -42,7 +43,7 @@ def test_commands_use_the_setting_of_a_django_project(tmp_path, store_server):
         for arguments in (["off"], ["status"], ["usage"], ["forget", "acme"]):
             done = run(*arguments)
             # The usage report warns that this Redis does not persist.
-            told = done.stderr.partition("warning: Redis does not persist")[0]
+            told = without_source(done.stderr).partition("warning: Redis does not persist")[0]
             assert (0, "using the setting EZTHROTTLE of shop\n") == (done.returncode, told), arguments
         until(lambda: app.runtime.current.is_off and not app.runtime.current.paused)
 
@@ -61,7 +62,8 @@ def test_only_a_person_is_told_which_file_is_used(tmp_path):
     with closing(Provider("ezthrottle.toml")) as provider:
         provider.usage("acme")
     told = [CliRunner().invoke(main, ["usage", *options]).stderr for options in ([], ["--json"], ["--csv"])]
-    assert ["using ezthrottle.toml\n", "", ""] == told
+    source = f"read {tmp_path / 'usage.db'}, which has recorded nothing\n"
+    assert ["using ezthrottle.toml\n" + source, source, source] == told
 
 
 @pytest.mark.parametrize("word", ["off", "on"])

@@ -11,14 +11,18 @@ import pytest
 from click.testing import CliRunner
 
 from ezthrottle_provider.cli import main
+from ezthrottle_provider.inbound.quotas.app_memory import beside_redis
 from ezthrottle_provider.ledger.file_store import FileStore
 from ezthrottle_provider.ledger.ledger import Ledger
+from ezthrottle_provider.ledger.memory import Use
+from ezthrottle_provider.ledger.moves import add_others
 from ezthrottle_provider.ledger.redis_store import RedisStore
 from ezthrottle_provider.ledger.steps import Entry, Step
 from ezthrottle_provider.ledger.usage import month_start
 from ezthrottle_provider.redis_client.client import RedisClient
 from ezthrottle_provider.redis_client.key_names import KeyNames
-from testsupport.inbound.usage_rows import ledger_row
+from ezthrottle_provider.redis_client.shared_client import SharedClient
+from testsupport.inbound.usage_rows import ledger_row, without_source
 from testsupport.redis_servers import OwnServer, find_server
 from testsupport.releases import BEFORE_LEDGER
 
@@ -46,17 +50,24 @@ class Fleet:
     def connect(self):
         return self._stack.enter_context(closing(RedisClient(self.server.url, None, names=self.names, timeout_s=20)))
 
-    def worker(self, path="nothing.db"):
-        store = RedisStore(self.connect, self.connect(), self.names, file=Path(path).absolute)
-        ledger = self._stack.enter_context(closing(Ledger(store)))
+    def worker(self, path="nothing.db", *, awaits_import=True):
+        memory = beside_redis(
+            Use(namespace=self.names.namespace, file=str(Path(path).absolute()), redis=self.server.url)
+        )
+        client = self._stack.enter_context(closing(SharedClient(self.server.url, None, names=self.names, timeout_s=20)))
+        ledger = self._stack.enter_context(closing(Ledger(FileStore())))
+        ledger.use(RedisStore(self.connect, client, self.names), lambda: memory)
         ledger.flush()
+        if awaits_import:
+            with ledger.store.book() as book:
+                add_others(book, memory, memory.recall())
         return ledger
 
     def billed(self, *options):
         """Return the requests in the report, and its warnings and errors."""
         result = run("usage", "--json", *options)
         assert ("error: this report is incomplete" in result.stderr) == result.exit_code, result.output
-        return sum(row["requests"] for row in json.loads(result.stdout)), result.stderr
+        return sum(row["requests"] for row in json.loads(result.stdout)), without_source(result.stderr)
 
     def used(self, account="id:acme"):
         return serve(self.worker(), 0, account)

@@ -26,6 +26,7 @@ SERVERS = {
     "Django on gunicorn": ("Django", GUNICORN),
     "Flask on gunicorn": ("Flask", GUNICORN + " --threads 32 --preload"),
     "Flask on gevent": ("Flask", GUNICORN + " -k gevent"),
+    "Flask on hypercorn": ("Flask", "hypercorn tests.ledger.shop_site:app --bind 127.0.0.1:{port} --workers {workers}"),
     "Django on FairWorker": ("Django", FAIR_WORKER),
     "Flask on FairWorker": ("Flask", FAIR_WORKER),
 }

@@ -186,7 +186,7 @@ def test_the_file_applies_a_claim_and_a_quota_together_or_not_at_all(tmp_path):
 
     now = START_US / 1e6
     with closing(FileStore(tmp_path / "usage.db")) as store:
-        store.connect()
+        store.connect(0)
         assert [True, False] == [send("a/0", "id:acme"), send("b/0", "id:globex")]
         now += 2 * ALIVE_FOR_S
         assert [False, True] == [send("c/0", "id:acme"), send("b/0", "id:globex")]
@@ -195,7 +195,7 @@ def test_the_file_applies_a_claim_and_a_quota_together_or_not_at_all(tmp_path):
 def test_the_file_forgets_what_a_dead_worker_has_left(tmp_path):
     now = START_US / 1e6
     with closing(FileStore(tmp_path / "usage.db")) as store:
-        store.connect()
+        store.connect(0)
         store.send(Step((), claim=Claim("take", [ONE, PACED], "dead/0", beats=True)), now, 1.0, None)
         store.send(Step((), claim=Claim("take", [Limit("kept", 1)], "live/0", beats=True)), now + 5, 1.0, None)
     with closing(sqlite3.connect(tmp_path / "usage.db")) as db:

@@ -13,6 +13,7 @@ import pytest
 from ezthrottle_provider.ledger.file_store import FileStore
 from ezthrottle_provider.ledger.ledger import Ledger
 from ezthrottle_provider.ledger.plans import Plan
+from testsupport.helpers import until
 
 from .reporting import (
     ENDS,
@@ -128,7 +129,7 @@ def test_files_without_plans_are_told_apart_by_their_usage_or_by_their_names(fle
 
 @pytest.mark.parametrize("folder", [one for one in FOLDERS if one.name == "sqlite"], ids=lambda one: one.parent.name)
 def test_a_copy_of_a_recorded_file_is_recognised(fleet, monkeypatch, folder):
-    monkeypatch.setattr("ezthrottle_provider.ledger.importing.is_kept", lambda month, now: True)
+    monkeypatch.setattr("ezthrottle_provider.ledger.redis_migration.is_kept", lambda month, now: True)
     added = [add(unpack(folder, Path(copy)).name) for copy in ("a.db", "b.db")]
     recorded = json.loads(gzip.decompress((folder / "recorded.json.gz").read_bytes()))
     requests = sum(row["requests"] for row in recorded["inbound_usage"])
@@ -149,12 +150,12 @@ def test_credits_and_plans_come_along(fleet):
 
 
 def test_a_worker_picks_up_what_old_workers_still_write(fleet, monkeypatch):
-    monkeypatch.setattr("ezthrottle_provider.ledger.redis_store._LOOK_EVERY_S", -1e9)
+    monkeypatch.setattr("ezthrottle_provider.ledger.moves._PAUSE_S", 0.01)
     serve_from_file("usage.db", 10)
     worker = fleet.worker("usage.db")
     serve(worker, 1)
     serve_from_file("usage.db", 5)
-    worker.store.maintain(time.time())
+    until(lambda: fleet.billed() == (16, ""))
     assert (16, 16) == totals(fleet)
 
 
@@ -173,7 +174,7 @@ def test_what_a_worker_of_0_9_0_has_left_is_added_once(fleet):
     serve_as_release("usage.db", 2)
     execute("usage.db", "INSERT INTO ezthrottle_unsent VALUES (?, 'id:acme', 'pro', 2, 0, 0)", MONTH)
     shutil.copy("usage.db", "copy.db")
-    assert "usage.db has usage that Redis lacks" in fleet.billed()[1]
+    assert "usage.db has usage that this store lacks" in fleet.billed()[1]
 
     fleet.worker("usage.db")
     assert "no requests" in add("copy.db")
@@ -189,14 +190,15 @@ def test_a_file_that_0_9_0_has_sent_gets_no_warning_but_is_a_part_itself(fleet):
     assert "has used Redis" in fleet.billed()[1]
 
 
-def test_requests_do_not_wait_for_a_large_file(fleet, monkeypatch):
-    monkeypatch.setattr("ezthrottle_provider.ledger.redis_store._MAX_AWAITED_BYTES", 0)
+def test_the_first_step_waits_only_for_the_first_counts(fleet, monkeypatch):
+    monkeypatch.setattr("ezthrottle_provider.ledger.moves._AWAITED_COUNTS", 1)
     monkeypatch.setattr("ezthrottle_provider.ledger.keeper.Keeper.note_work", lambda keeper: None)
-    serve_as_release("usage.db", 10)
-    worker = fleet.worker("usage.db")
-    assert 1 == serve(worker, 1)
-    worker.store.maintain(time.time())
-    assert (11, 11) == totals(fleet)
+    for account in ("id:acme", "id:later"):
+        serve_as_release("usage.db", 10, account)
+    worker = fleet.worker("usage.db", awaits_import=False)
+    assert [11, 1] == [serve(worker, 1), serve(worker, 1, "id:later")]
+    worker.close()
+    assert ((22, 11), 11) == (totals(fleet), fleet.used("id:later"))
 
 
 def test_many_customers_are_imported(fleet):

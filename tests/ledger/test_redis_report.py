@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from ezthrottle_provider.ledger.ledger import Ledger
+from testsupport.inbound.usage_rows import without_source
 
 from .reporting import LAST_MONTH, MONTH, durable, fleet, fleet_on, run, serve, serve_as_release, serve_from_file
 
@@ -21,7 +22,7 @@ def test_the_report_adds_up_all_columns_of_all_workers_and_files(fleet):
     fleet.worker("usage.db")
 
     result = run("usage", "--csv")
-    assert ([f"{MONTH},id:acme,pro,9,8,0.8,21"], "") == (result.stdout.splitlines()[1:], result.stderr)
+    assert ([f"{MONTH},id:acme,pro,9,8,0.8,21"], "") == (result.stdout.splitlines()[1:], without_source(result.stderr))
 
 
 def test_the_report_of_a_file_says_that_it_is_a_part(fleet):
@@ -36,20 +37,21 @@ def test_the_report_of_a_file_says_that_it_is_a_part(fleet):
     assert is_told()
 
 
-def test_a_file_that_has_moved_to_redis_is_a_part_until_a_worker_counts_in_it_again(fleet):
+def test_a_file_that_has_moved_to_redis_is_a_part_until_an_operator_accepts_that(fleet):
     serve_from_file("usage.db", 3)
     serve(fleet.worker("usage.db"), 4)
     Path("ezthrottle.toml").write_text('[inbound]\nusage_db = "usage.db"\n')
-    assert "has used Redis" in fleet.billed()[1]
-
     serve_from_file("usage.db", 1)
+    assert "the app has gone on in the namespace" in fleet.billed()[1]
+
+    assert 0 == run("usage", "accept").exit_code
     assert (4, "") == fleet.billed()
 
 
 def test_the_report_warns_of_a_file_until_it_is_imported(fleet):
     for requests in (3, 6):
         serve_from_file("usage.db", 3)
-        assert "usage.db has usage that Redis lacks" in fleet.billed()[1]
+        assert "usage.db has usage that this store lacks" in fleet.billed()[1]
         run("usage", "import", "usage.db")
         assert (requests, "") == fleet.billed()
 

@@ -42,7 +42,7 @@ def apply(store, now, *entries):
 
 def random_entry(chance, now, kind):
     if kind == "keyed":
-        return key(now, chance.randrange(2 * MAX_OWN_COUNTERS), 3)
+        return key(now, chance.randrange(64), 3)
     costs = [0, 1, 1, 2, -1, *([0.1, 0.7] if kind == "fixed-window" else [])]
     cost = chance.choice(costs)
     return entry(
@@ -132,14 +132,14 @@ def test_a_key_in_a_spare_counter_gets_nothing_from_the_room_that_others_leave()
     store = FileStore()
     for number in range(MAX_OWN_COUNTERS):
         apply(store, 0, key(0, number))
-    assert [True, False, True] == [apply(store, now, key(now, 99)).is_applied for now in (3000, 3700, 6600)]
+    assert [True, False, True] == [apply(store, now, key(now, 9_999)).is_applied for now in (3000, 3700, 6600)]
 
 
 def test_a_bucket_has_a_fixed_size():
     store = FileStore()
-    for number in range(200):
+    for number in range(700):
         apply(store, 0, key(0, number, 1000))
-    assert (MAX_OWN_COUNTERS + 4, 200) == store._db.execute(
+    assert (MAX_OWN_COUNTERS + 4, 700) == store._db.execute(
         "SELECT count(*), sum(used) FROM ezthrottle_counts"
     ).fetchone()
 

@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from ezthrottle_provider.config import InboundConfig
-from ezthrottle_provider.inbound.quotas.ledger_file import file_of
+from ezthrottle_provider.inbound.quotas.ledger_file import usual_file
 from tests.ledger.shops import Shop
 
 WITH_CLIENT = """
@@ -81,9 +81,7 @@ def folders(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
     def find(**options):
-        # pytest sets the variable anew for each phase of a test.
-        monkeypatch.delenv("PYTEST_CURRENT_TEST", raising=False)
-        return file_of(InboundConfig(**options))
+        return usual_file(InboundConfig(**options), None)
 
     return find
 

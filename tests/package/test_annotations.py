@@ -7,14 +7,16 @@ from importlib import import_module
 
 import pytest
 
-from tests.package.sources import modules_of
+from tests.package.sources import modules_of, name_of
 
 pytestmark = pytest.mark.slow
+
+PACKAGE = "ezthrottle_provider"
 
 
 def test_the_signature_of_each_function_can_be_read():
     failed = []
-    for name in (one for one in modules_of("ezthrottle_provider") if not one.endswith("__main__")):
+    for name in (name_of(path, PACKAGE) for path in modules_of(PACKAGE) if path.stem != "__main__"):
         own = [
             thing for thing in vars(import_module(name)).values() if inspect.isclass(thing) or inspect.isfunction(thing)
         ]

@@ -11,6 +11,7 @@ from typing import Any
 import httpx
 
 from testsupport.helpers import until
+from testsupport.inbound.usage_rows import without_source
 from testsupport.redis_servers import OwnServer
 from testsupport.releases import environment_of
 
@@ -79,7 +80,7 @@ class Site:
     def billed(self, *arguments: str, version: Path = TODAY) -> tuple[int, str]:
         """Return the requests in the report, and its warnings."""
         done = self.usage("--json", *(arguments or ("--redis-url", self.server.url)), version=version)
-        return sum(row["requests"] for row in json.loads(done.stdout)), done.stderr
+        return sum(row["requests"] for row in json.loads(done.stdout)), without_source(done.stderr)
 
     def import_file(self, path: Path | str, *options: str, version: Path = TODAY) -> None:
         self.usage("import", str(path), "--redis-url", self.server.url, *options, version=version)

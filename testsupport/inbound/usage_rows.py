@@ -1,5 +1,6 @@
 """The usage report of a provider or of a file, in short rows."""
 
+import re
 import time
 from collections.abc import Iterable
 from pathlib import Path
@@ -37,6 +38,11 @@ def read_file(path: str | Path) -> list[Row]:
 
 def read_redis(client: RedisClient, names: KeyNames) -> list[Row]:
     return _short(read_report(RedisHistory(client, names), {}, None, 0, by_day=False).rows)
+
+
+def without_source(stderr: str) -> str:
+    """Return what ``ezthrottle usage`` has said besides the line that names its store."""
+    return re.sub(r"(?m)^read .*, which has recorded .*\n", "", stderr)
 
 
 def ledger_row(

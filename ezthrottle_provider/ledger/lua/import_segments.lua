@@ -1,4 +1,4 @@
---[[ import_segments: stores the segments of a file. Those of the same file, or of an older copy, change nothing.
+--[[ import_segments: stores the segments of one origin. The same ones again, or older ones, change nothing.
 
 KEYS    with one hash tag
     1 usage      hash  one month (redis_report.py)

@@ -1,7 +1,7 @@
 --[[ step: applies a step of the ledger (steps.py has the rule), once. The twin of sql/step.sql.
 
 redis_store.py prepends the scripts of `limits` as the functions acquire_moving, read_moving, acquire_sliding and
-read_sliding, each of which takes KEYS and ARGV. It also prepends limits.lua and usage.lua.
+read_sliding, each of which takes KEYS and ARGV. It also prepends kept.lua, limits.lua and usage.lua.
 
 KEYS    with one hash tag
     1 receipts  hash  number of a step -> 1 if it is applied, 0 if it must not be
@@ -15,6 +15,7 @@ KEYS    with one hash tag
     then one for each row: its month (redis_report.py)
     then one for each pin: string, its period
     then those of its claim, if it has one (limits.lua)
+    last: kept (kept.lua)
 ARGV    1 JSON: [mode, sender, number, answered, confirmed, now, entries, floors, rows, months, pins]
         answered: the numbers whose receipts are no longer needed
         confirmed: the sender's last number that Redis has confirmed for the first row's month; -1 if it is not kept
@@ -26,11 +27,11 @@ Returns a status, as JSON: [is_applied, the periods that refuse a pin, the argum
 
 Modes   try, add  see steps.py. A step that is applied already changes nothing, and is answered as it was
         undo      takes the step back if it is applied, and keeps it from being applied later
-        raise     the costs are the totals of a file that Redis may have already. Each counter becomes at least that
-        import    they are those of the file `sender`, and their growth since its last import is added. A counter that
+        raise     the costs are totals that Redis may have already. Each counter becomes at least that
+        import    they are those of the origin `sender`, and their growth since its last import is added. A counter that
                   is not `born`, or is a key's, is only raised
 --]]
-local OPEN_FOR_S, MAX_OWN_COUNTERS, RECEIPTS_KEPT_S = 60, 32, 30 * 86400
+local OPEN_FOR_S, MAX_OWN_COUNTERS, RECEIPTS_KEPT_S = 60, 512, 30 * 86400
 
 local mode, sender, number, answered, confirmed, sent_at, entries, floors, rows, months, pins = unpack(cjson.decode(ARGV[1]))
 local format, floor, max, min = string.format, math.floor, math.max, math.min
@@ -50,7 +51,7 @@ local function now()
 end
 
 -- The state has: the fractions of the counter and of its refunds; open, opened_at and mean; `alerted`, the highest
--- count since its first alert; `born`, if no release that also counted in files has seen the counter; `from`, by file.
+-- count since its first alert; `born`, if no release that also counted in files has seen the counter; `from`, by origin.
 local function parse_state(text)
   if not text then return {} end
   local is_valid, state = pcall(cjson.decode, text)
@@ -135,17 +136,18 @@ local function parse_keyed(value)
   if used and ends_ms / 1000 > now() then return tonumber(used), ends_ms / 1000 - now() end
 end
 
+-- A full bucket is not read whole, since invented keys keep it full. At a million live keys, the sample finds an ended
+-- counter in all but one of ten billion tries.
 local function has_room_for_own(bucket)
   if redis.call('HLEN', bucket) < MAX_OWN_COUNTERS then return true end
-  local fields, own = redis.call('HGETALL', bucket), 0
+  local fields, has_room = redis.call('HRANDFIELD', bucket, 32, 'WITHVALUES'), false
   for i = 1, #fields, 2 do
     if not parse_keyed(fields[i + 1]) then
       redis.call('HDEL', bucket, fields[i])
-    elseif #fields[i] > 2 then
-      own = own + 1
+      has_room = has_room or #fields[i] > 2
     end
   end
-  return own < MAX_OWN_COUNTERS
+  return has_room
 end
 
 read['keyed'] = function(e)
@@ -190,7 +192,7 @@ local function read_entry(i)
   return e
 end
 
--- Turns the total of a file into what is to be added.
+-- Turns the total of another store into what is to be added.
 local function take_total(e)
   local total, is_new = e.cost, e.left == 0
   if mode == 'import' and e.kind ~= 'keyed' and (is_new or e.state.born) then
@@ -271,26 +273,39 @@ local function apply_pins()
   return refusing
 end
 
+-- The receipts, the counters and the pins.
+local function expiring_keys()
+  local keys = {KEYS[1], unpack(KEYS, 3, 2 + 3 * #entries)}
+  for i = 1, #pins do keys[#keys + 1] = KEYS[2 + 3 * #entries + #rows + i] end
+  return keys
+end
+
+local lend, keep = find_kept(KEYS[#KEYS], expiring_keys())
+if lend then
+  -- A full Redis refuses a script only if its first write needs memory.
+  redis.call('ZADD', KEYS[#KEYS], 'inf', '')
+  lend()
+end
+
+local function answer(status)
+  if #answered > 0 then redis.call('HDEL', KEYS[1], unpack(answered)) end
+  if keep then keep() end
+  return {ok = status}
+end
+
 -- Decide
 
 local receipt = number > 0 and tonumber(redis.call('HGET', KEYS[1], number))
 local was_applied = receipt and receipt > 0
 
 local refusing = was_applied and {} or apply_pins()
-if next(refusing) then
-  if #answered > 0 then redis.call('HDEL', KEYS[1], unpack(answered)) end
-  return {ok = '[0,' .. cjson.encode(refusing) .. ']'}
-end
+if next(refusing) then return answer('[0,' .. cjson.encode(refusing) .. ']') end
 
 local is_granted, apply_claim = true, nil
 if ARGV[2] then
   is_granted, apply_claim = decide_claim(ARGV[2], ARGV[3], 3 + 3 * #entries + #rows + #pins, now(), was_applied)
 end
-if not is_granted then
-  local answer = apply_claim()
-  if #answered > 0 then redis.call('HDEL', KEYS[1], unpack(answered)) end
-  return {ok = '[0,null,' .. answer .. ']'}
-end
+if not is_granted then return answer('[0,null,' .. apply_claim() .. ']') end
 
 local counters = {}
 local has_room = receipt ~= 0
@@ -316,7 +331,6 @@ if number > 0 and (sign ~= 0 or mode == 'undo') then
   redis.call('HSET', KEYS[1], number, mode == 'undo' and 0 or 1)
   redis.call('EXPIRE', KEYS[1], RECEIPTS_KEPT_S)
 end
-if #answered > 0 then redis.call('HDEL', KEYS[1], unpack(answered)) end
 
 local reply = {is_rejected and 0 or 1, 'null'}
 for i, e in ipairs(counters) do
@@ -331,4 +345,4 @@ for i, e in ipairs(counters) do
 end
 for i = 1, sign ~= 0 and #rows or 0 do add_row(i, sign, counters) end
 if apply_claim then reply[#reply + 1] = is_rejected and 'null' or apply_claim() end
-return {ok = '[' .. table.concat(reply, ',') .. ']'}
+return answer('[' .. table.concat(reply, ',') .. ']')

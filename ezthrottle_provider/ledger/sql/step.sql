@@ -106,7 +106,9 @@ END;
 
 CREATE TEMP TRIGGER apply_any_part INSTEAD OF INSERT ON any_part BEGIN
     -- Bring a bucket or a rolling window up to the present. A sliding window counter ends one length after its window.
-    DELETE FROM ezthrottle_counts WHERE new.kind = 'keyed' AND account = new.account AND ends <= new.now;
+    DELETE FROM ezthrottle_counts WHERE new.kind = 'keyed' AND account = new.account AND ends <= new.now AND NOT EXISTS (
+        SELECT 1 FROM ezthrottle_counts WHERE account = new.account AND label = new.label AND ends > new.now
+    );
 
     UPDATE ezthrottle_counts SET previous = used, used = 0, ends = ends + new.length_s
     WHERE new.kind = 'sliding-window-counter' AND account = new.account AND label = new.label
@@ -123,7 +125,7 @@ CREATE TEMP TRIGGER apply_any_part INSTEAD OF INSERT ON any_part BEGIN
             WHEN new.spare = '' THEN new.label
             WHEN EXISTS (SELECT 1 FROM ezthrottle_counts WHERE account = new.account AND label = new.label) THEN new.label
             WHEN EXISTS (SELECT 1 FROM ezthrottle_counts WHERE account = new.account AND label = new.spare) THEN new.spare
-            WHEN (SELECT count(*) FROM ezthrottle_counts WHERE account = new.account AND length(label) > 2) < 32
+            WHEN (SELECT count(*) FROM ezthrottle_counts WHERE account = new.account AND length(label) > 2) < 512
                 THEN new.label
             ELSE new.spare
         END,

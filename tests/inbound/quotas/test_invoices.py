@@ -291,7 +291,7 @@ def test_further_columns_follow_the_first_seven(shop):
         "month,customer,tier,requests,over_quota,amount,tokens,first_day,last_day,day,refunded,exports,exports_amount,"
         "exports_over_quota",
         "2031-01,id:acme,pro,3,1,6.5,15,2031-01-05,2031-02-04,2031-01-08,1,3,6.0,3",
-    ] == CliRunner().invoke(main, ["usage", "--db", "usage.db", "--csv", "--days"]).output.splitlines()
+    ] == CliRunner().invoke(main, ["usage", "--db", "usage.db", "--csv", "--days"]).stdout.splitlines()
 
 
 @on_file
@@ -318,6 +318,7 @@ def test_usage_that_a_worker_could_not_save_makes_the_report_fail(shop, monkeypa
 
 def test_a_script_that_finds_no_usage_gets_an_error_and_no_empty_report(tmp_path, monkeypatch):
     monkeypatch.setattr("ezthrottle_provider.inbound.quotas.storage.is_test_process", lambda: False)
+    monkeypatch.setattr("ezthrottle_provider.inbound.quotas.storage.running_test", lambda: None)
     with pytest.raises(IncompleteReportError, match="no usage on this machine"):
         Provider(usage_db=tmp_path / "usage.db").report()
     assert not Path(tmp_path / "usage.db").exists()

@@ -289,12 +289,12 @@ def test_invented_keys_push_out_no_count_and_get_no_more_than_the_quota(start, s
 def test_invented_keys_take_bounded_room_in_redis_and_it_expires(start, store_server):
     options = in_redis(store_server)
     site = start(**options)
-    for number in range(200):
+    for number in range(MAX_OWN_COUNTERS + 200):
         site.send(f"{number}{ADA}", "1000/hour")
 
     with redis.Redis.from_url(store_server.url) as client:
         [bucket] = client.keys(f"ez:{{{options['namespace']}}}:quota:*")
-        assert MAX_OWN_COUNTERS < client.hlen(bucket) <= 96
+        assert MAX_OWN_COUNTERS < client.hlen(bucket) <= MAX_OWN_COUNTERS + 64
         assert 3500 < client.ttl(bucket) <= 3600
         assert ADA not in repr((bucket, client.hgetall(bucket)))
 

@@ -40,7 +40,7 @@ pytestmark = pytest.mark.slow
 @pytest.fixture
 def warnings_after(monkeypatch, caplog):
     """A function that lets a provider's time pass, outside a test run, and returns the lines with W064."""
-    monkeypatch.setattr(checks, "is_test_run", lambda: False)
+    monkeypatch.setattr(checks, "is_test_process", lambda: False)
     monkeypatch.setattr(APPS, "_listers", [])
 
     def wait(provider, seconds=60):
@@ -190,7 +190,7 @@ def test_a_quota_on_404s_needs_no_view(warnings_after):
 
 @pytest.mark.parametrize(("pattern", "count"), [("/invoices", 0), ("/login", 1)])
 def test_in_a_test_run_only_a_near_miss_is_reported(warnings_after, monkeypatch, pattern, count):
-    monkeypatch.setattr(checks, "is_test_run", lambda: True)
+    monkeypatch.setattr(checks, "is_test_process", lambda: True)
     provider = provider_for(pattern)
     app = flask_app(provider, "/api/login")
     post(app, "/api/login")
