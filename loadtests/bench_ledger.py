@@ -14,6 +14,7 @@ is one of 10,000. Each worker is a process that does nothing else.
 
 import asyncio
 import multiprocessing
+import os
 import random
 import resource
 import threading
@@ -121,6 +122,8 @@ def _p99_ms(options: Options, seconds: float) -> float:
 
 @contextmanager
 def _worker(options: Options) -> Iterator[Quotas]:
+    # Each trial is an app on a machine of its own.
+    os.environ["XDG_STATE_HOME"] = options["state_dir"]
     with closing(Provider(**options)) as provider:
         quotas = provider.runtime.accounting.require_quotas()
         quotas.storage.choose_for({"asgi": {"spec_version": "2.3"}})

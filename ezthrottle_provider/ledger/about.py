@@ -7,6 +7,7 @@ Both stores keep this as texts by name, which are a stored format::
 
     id, serial
     since, at         -> when it began to record, and when the serial last rose
+    older             -> set if it had usage before it had a serial
     backup            -> when it was written as a backup, until a worker uses it
     has <id>          -> a ``Version``: how much of that store has been added to this one
     has <id>@<place>  -> the same, of a copy of this store as it was when the two parted
@@ -73,6 +74,7 @@ class About:
         self.serial = int(fields.get("serial", 0))
         self.since = float(fields.get("since", 0))
         self.at = float(fields.get("at", self.since))
+        self.is_older = "older" in fields
         self.backup_at = float(fields.get("backup", 0))
         self.versions = _decoded(fields, "has ", Version)
         self.gaps = _decoded(fields, "gap ", Gap)

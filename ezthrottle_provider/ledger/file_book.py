@@ -82,6 +82,8 @@ class FileBook:
 
     def advance(self, at_least: int = 0) -> About:
         now = time.time()
+        if not self.about().serial and not self.is_empty():
+            write_about(self.db, "older", "1")
         self.db.execute(_ADVANCE, (at_least, now, self.history.since() or now, str(self.path)))
         return self.about()
 

@@ -49,9 +49,24 @@ def open_other(use: Use, book: Book, present: Use, *, writes: bool = False) -> I
         yield other
 
 
+def recall(book: Book, memory: Memory) -> Recalled:
+    """Return the app's stores. Two files that 0.10.0 has kept apart may be two apps', and nobody has moved one."""
+    recalled = memory.recall()
+    about = book.about()
+    present = memory.present
+    if present.redis or not (about.is_older or (not about.serial and not book.is_empty())):
+        return recalled
+
+    def is_apart(use: Use) -> bool:
+        return use.is_older and use.place != present.place and use.id not in (about.id, *about.versions)
+
+    apart = [use for use in recalled.own if is_apart(use)]
+    return Recalled([use for use in recalled.own if use not in apart], [*recalled.doubtful, *apart])
+
+
 def find_gaps(book: Book, memory: Memory) -> list[Gap]:
     """Return all that a report lacks beyond what its store says itself. Changes nothing."""
-    recalled = memory.recall()
+    recalled = recall(book, memory)
     about = book.about()
     gaps = [*lasting_gaps(book, about, recalled, memory.present), *leftovers_of(memory.present)]
     gaps += doubts(book, about, [use for use in recalled.doubtful if use.home], memory.present)
@@ -89,12 +104,13 @@ def restored_gap(about: About, recalled: Recalled) -> Iterator[Gap]:
 def doubts(book: Book, about: About, doubtful: list[Use], present: Use, *, writes: bool = False) -> Iterator[Gap]:
     """Yield a gap for each store that may be the app's."""
     for use in doubtful:
-        name, since = use.id, use.since
+        name, since, until = use.id, use.since, use.at
         if name and about.has(name, use.serial):
             continue
         with suppress(*FAILURES), open_other(use, book, present, writes=writes) as other:
             name = "" if other.is_empty() else other.about().id
             since = other.about().since
+            until = until or (time.time() if use.redis else Path(use.file).stat().st_mtime)
         if name:
             whose = f"the app in {use.home}" if use.home else "an app without a namespace"
             remedy = f"--from-namespace {use.namespace}" if use.redis else use.file
@@ -102,7 +118,7 @@ def doubts(book: Book, about: About, doubtful: list[Use], present: Use, *, write
                 f"{whose} has recorded usage in {use.place}. If that is this app, run `ezthrottle usage import "
                 f"{remedy}`. A namespace for each app settles this"
             )
-            yield Gap(name, use.serial, reason, since, (use.at or time.time()) + _LATE_S, is_doubt=True)
+            yield Gap(name, use.serial, reason, since, until + _LATE_S, is_doubt=True)
 
 
 def copy_name(use: Use) -> str:

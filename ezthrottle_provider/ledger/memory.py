@@ -1,13 +1,13 @@
 """What a machine remembers of the stores that its apps have used: a small file for each, apart from the store.
 
-An app is known by its ``namespace``, and without one by its folder. So these stores are an app's own:
+An app is known by its ``namespace``, and without one by its folder and its program. So these stores are an app's own:
 
-1. those of its name, or without one of its folder;
+1. those of its name, or without one those of its folder and its program;
 2. those that were where its store is now;
-3. those of its folder from before it had a name, unless another name has taken them over.
+3. those from before it had a name, unless another name has taken them over.
 
-An app without a name may also have been deployed into a new folder, or may have lost or got its name meanwhile. Nothing
-can tell that from another app. Such a store is *doubtful*: it is never added, but the report asks about it.
+An app without a name may also have been deployed into a new folder, or its program may have been renamed. Nothing can
+tell that from another app. Such a store is *doubtful*: it is never added, but the report asks about it.
 """
 
 import os
@@ -37,7 +37,7 @@ class Use(Struct, frozen=True, kw_only=True):
 
     namespace: str
     home: str = ""  # the app's folder (``home_of``); empty if that is not known
-    program: str = ""  # empty for the first app without a name in its folder
+    program: str = ""  # see ``program_name``; empty if that is not known, as to a command
     file: str = ""  # the store, or with Redis the file that it would be
     redis: str = ""  # its address, which has no password
     secret: str = ""  # a hash of the secret, if its customers are named by that
@@ -46,6 +46,7 @@ class Use(Struct, frozen=True, kw_only=True):
     serial: int = 0
     since: float = 0
     at: float = 0
+    is_older: bool = False  # it had usage before any machine remembered it
     is_closed: bool = False  # a worker has stopped in order, and none has counted since
 
     @property
@@ -83,11 +84,9 @@ class Memory:
         uses += {use.place: use for use in self._unrecorded if use.place not in places}.values()
         uses.sort(key=lambda use: use.at, reverse=True)
 
-        # Of two apps in one folder, the second has only what bears its program's name.
-        app = (UNNAMED, self.present.home, self.present.program)
-        is_second = any((use.namespace, use.home, use.program) == app for use in uses)
-        is_second |= self.present.namespace == UNNAMED
-        own = [use for use in uses if self._is_own(use, self.present.program if is_second else "")]
+        here = (use.program for use in uses if use.place == self.present.place)
+        program = self.present.program or next(here, "")
+        own = [use for use in uses if self._is_own(use, program)]
         places = {use.place for use in own}
         return Recalled(own, [use for use in uses if use.place not in places and self._is_doubtful(use)])
 
@@ -118,7 +117,7 @@ class Memory:
             return False
         if present.namespace != UNNAMED and (heir := self._heir_of(use)) is not None:
             return heir.namespace == present.namespace
-        return (use.home, use.program) == (present.home, program)
+        return use.home == present.home and (use.program == program or "" in (use.program, program))
 
     def _is_doubtful(self, use: Use) -> bool:
         if UNNAMED not in (use.namespace, self.present.namespace):

@@ -22,7 +22,7 @@ from ezthrottle_provider.internal.lifetimes import call_in_real_thread
 
 from .about import About, Gap, Version
 from .book import Book
-from .gaps import FAILURES, OutOfReachError, copy_name, doubts, find_gaps, lasting_gaps, open_other
+from .gaps import FAILURES, OutOfReachError, copy_name, doubts, find_gaps, lasting_gaps, open_other, recall
 from .importing import add_counts, add_store
 from .keeper import Keeper
 from .memory import UNNAMED, Memory, Recalled, Use
@@ -157,7 +157,7 @@ class Moves:
 
     def _check_in(self, book: Book, memory: Memory, *, is_last: bool = False) -> Recalled:
         """Note the gaps of the store, and then tell the machine its state."""
-        recalled = memory.recall()
+        recalled = recall(book, memory)
         about = book.about()
         _note_gaps(book, lasting_gaps(book, about, recalled, memory.present))
         book.note([("backup", "")] if about.backup_at else [])
@@ -197,7 +197,7 @@ def add_others(book: Book, memory: Memory, recalled: Recalled, *, looks_at_all: 
 
 def accept_gaps(book: Book, memory: Memory) -> list[Gap]:
     """Add what can be added, and move on from what cannot. Return those gaps."""
-    recalled = memory.recall()
+    recalled = recall(book, memory)
     about = book.about() if book.about().id else book.advance()
     add_others(book, memory, recalled)
     gaps = book.about().open_gaps(find_gaps(book, memory))
@@ -243,7 +243,9 @@ def _others(recalled: Recalled, about: About, present: Use) -> list[Use]:
 
 
 def _use_of(use: Use, about: About) -> Use:
-    return replace(use, id=about.id, serial=about.serial, since=about.since, at=about.at)
+    return replace(
+        use, id=about.id, serial=about.serial, since=about.since, at=about.at, is_older=use.is_older or about.is_older
+    )
 
 
 def _note_gaps(book: Book, found: Iterable[Gap]) -> None:

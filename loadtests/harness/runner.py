@@ -1,10 +1,12 @@
 """The command line of every benchmark and fault run: a plan goes in, a report and an exit code come out."""
 
 import argparse
+import os
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import fields, is_dataclass, replace
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from types import UnionType
 from typing import Any, NoReturn, get_args, get_origin, get_type_hints
 
@@ -33,7 +35,10 @@ def run[Plan](
         parser.add_argument("--" + name.replace("_", "-"), **how)
     given = vars(parser.parse_args(argv))
     plan = _changed(quick if given.pop("quick", False) else full, given)
-    report = measure(plan)
+    # The machine must not remember the benchmark's stores as those of an app in this folder.
+    with TemporaryDirectory() as folder:
+        os.environ["XDG_STATE_HOME"] = folder
+        report = measure(plan)
     values = {field.name: getattr(plan, field.name) for field in fields(plan)}
     numbers = [f"{name} {value}" for name, value in values.items() if isinstance(value, int | float)]
     if numbers:

@@ -6,7 +6,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from ezthrottle_provider.config import InboundConfig
-from ezthrottle_provider.internal.app_identity import absolute, digest, home_of, program_name
+from ezthrottle_provider.internal.app_identity import absolute, digest, home_of
 from ezthrottle_provider.internal.private_files import read_own, write_own
 from ezthrottle_provider.internal.running_tests import running_test
 from ezthrottle_provider.ledger.memory import UNNAMED, Memory, Use
@@ -14,16 +14,19 @@ from ezthrottle_provider.ledger.memory import UNNAMED, Memory, Use
 from .ledger_file import default_name, file_of, is_private, lasting_folder, temporary_folder, usual_file
 
 
-def memory_of(config: InboundConfig, file: Path | None, *, redis: str = "", secret: bytes = b"") -> Memory:
+def memory_of(
+    config: InboundConfig, file: Path | None, *, redis: str = "", secret: bytes = b"", program: str = ""
+) -> Memory:
     """Return what the machine remembers of an app.
 
     ``redis`` is the address of its store, if that is not the ``file``. ``secret`` is what its customers are named by.
+    Only a server knows its ``program``.
     """
     is_second = file is not None and not config.usage_db and file != usual_file(config, None)
     present = Use(
         namespace=config.namespace,
         home=home_of(absolute(".")),
-        program=program_name() if is_second or config.namespace != UNNAMED else "",
+        program=program,
         file=str(file or ""),
         redis=redis,
         secret=digest(secret.hex()) if secret else "",
@@ -35,7 +38,7 @@ def memory_of(config: InboundConfig, file: Path | None, *, redis: str = "", secr
     usual = next(filter(is_private, [*lasting_folder(), temporary_folder("")]), None)
     chosen = temporary_folder(config.state_dir) if config.state_dir else None
     folders = [folder / "stores" for folder in dict.fromkeys([usual, chosen]) if folder and is_private(folder)]
-    found = [*_unrecorded(present, config.state_dir), *beside_redis(present).recall().own]
+    found = [*(() if is_second else _unrecorded(present, config.state_dir)), *beside_redis(present).recall().own]
     return Memory(present, folders, found)
 
 
@@ -93,7 +96,8 @@ def _unrecorded(present: Use, state_dir: str) -> Iterator[Use]:
         path = folder / f"{default_name(namespace, home_in_name)}.db"
         if is_private(folder) and path.exists():
             secret = _read_secret(Path(f"{path}-secret"))
-            yield Use(namespace=namespace, home=home, file=str(path), secret=digest(secret.hex()) if secret else "")
+            named_by = digest(secret.hex()) if secret else ""
+            yield Use(namespace=namespace, home=home, file=str(path), secret=named_by, is_older=True)
 
 
 def _read_secret(path: Path) -> bytes:
