@@ -4,11 +4,16 @@
   many customers.
 * **Delay**: the 99th percentile of a charge, 100 times a second, alone and while another process reads that report.
 * **Size**: the file, or what Redis's memory has grown by, after customers have sent on each day of a year.
+* **Backup**: ``ezthrottle backup`` of that file beside 100 charges a second, and the report after ``restore``.
 
     python -m loadtests.bench_report [--quick]
 """
 
+import os
+import subprocess
+import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass
 from itertools import batched
@@ -32,6 +37,8 @@ _TIER: Final = {"quota": "1000/month", "overage": "allow", "overage_price": 0.00
 _DAY_S: Final = 86_400
 _MAX_GROWTH: Final = 1.25  # of the time for each row
 _MAX_P99_MS: Final = 5.0
+_MAX_DELAY_MS: Final = 50.0
+_BACKUP_WITHIN_S: Final = 20.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -70,12 +77,47 @@ def measure(plan: Plan) -> Report:
             fill(options, range(plan.daily), [time.time() - _DAY_S * day for day in range(365, 0, -1)])
             in_redis = int(server.info("memory")["used_memory"]) - before
             size = in_redis if store == "Redis" else Path(options["usage_db"]).stat().st_size
+            if store == "file":
+                _measure_backup(report, options)
 
         alone_ms, beside_ms = (1000 * quantiles(times, n=100)[-1] for times in (alone, beside))
         report.row(store, few_s, many_s, alone_ms, beside_ms, size / 1e6, round(size / plan.daily / 365))
         report.at_most(f"{store}: time for each row, with many ÷ with few", many_s / few_s / 10, 1.5, goal=_MAX_GROWTH)
         report.below(f"{store}: p99 of a charge beside the report, ms", beside_ms, _MAX_P99_MS)
     return report
+
+
+def _measure_backup(report: Report, options: Options) -> None:
+    file = Path(options["usage_db"])
+
+    def command(*arguments: str, usage_db: Path = file) -> tuple[float, bytes]:
+        settings = {"EZTHROTTLE_USAGE_DB": str(usage_db), "EZTHROTTLE_NAMESPACE": usage_db.stem}
+        line = [Path(sys.executable).with_name("ezthrottle"), *arguments]
+        began = time.perf_counter()
+        done = subprocess.run(line, cwd=file.parent, env=os.environ | settings, capture_output=True, check=False)
+        return time.perf_counter() - began, done.stdout
+
+    [alone] = in_processes((charge_calmly, options, _BACKUP_WITHIN_S, False))
+    with ThreadPoolExecutor(1) as thread:
+        charging = thread.submit(in_processes, (charge_calmly, options, _BACKUP_WITHIN_S, False))
+        time.sleep(3)
+        backup_s, _ = command("backup", "copy.db")
+        [beside] = charging.result()
+    restore_s, _ = command("restore", "copy.db", usage_db=file.with_name("restored.db"))
+
+    # The charges have other customers than the year.
+    before, after = (
+        [row for row in command("usage", "--csv", usage_db=path)[1].splitlines() if b"id:customer-" in row]
+        for path in (file, file.with_name("restored.db"))
+    )
+    report.below("backup of a year, s", backup_s, _BACKUP_WITHIN_S - 3)
+    report.figure("restore, s", f"{restore_s:.1f}")
+    report.figure("slowest charge without the backup, ms", f"{1000 * max(alone):.1f}")
+    report.below("slowest charge beside the backup, ms", 1000 * max(beside), _MAX_DELAY_MS)
+    report.below("p99 of a charge beside the backup, ms", 1000 * quantiles(beside, n=100)[-1], _MAX_P99_MS)
+    report.at_most(
+        f"rows of {len(before):,} that differ after the restore", len({*before} ^ {*after}) + (not before), 0
+    )
 
 
 def fill(options: Options, customers: range, days: list[int] | list[float]) -> None:

@@ -41,6 +41,7 @@ class Fleet:
         self.server = server
         self.names = KeyNames(server.fresh_namespace())
         self._stack = stack
+        self._clients = stack.enter_context(ExitStack())  # they are closed after the ledgers, whose threads use them
         self.config = (
             f'[inbound]\nredis_url = "{server.url}"\nnamespace = "{self.names.namespace}"\nusage_db = "usage.db"\n'
             'tiers.pro = {quota = "1/month", overage = "allow", overage_price = 0.1}\n'
@@ -48,7 +49,7 @@ class Fleet:
         Path("ezthrottle.toml").write_text(self.config)
 
     def connect(self):
-        return self._stack.enter_context(closing(RedisClient(self.server.url, None, names=self.names, timeout_s=20)))
+        return self._clients.enter_context(closing(RedisClient(self.server.url, None, names=self.names, timeout_s=20)))
 
     def worker(self, path="nothing.db", *, awaits_import=True):
         memory = beside_redis(

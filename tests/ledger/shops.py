@@ -15,6 +15,7 @@ from pathlib import Path
 from testsupport.helpers import ROOT, until, unused_port
 from testsupport.launcher import Launched
 
+SITE = "tests.ledger.shop_site"
 GUNICORN = "gunicorn tests.ledger.shop_site:app --bind 127.0.0.1:{port} --workers {workers}"
 UVICORN = "uvicorn tests.ledger.shop_site:app --port {port} --workers {workers} --timeout-worker-healthcheck 60"
 FAIR_WORKER = GUNICORN + " --threads 8 -k gunicorn_ezthrottle.FairWorker"
@@ -56,8 +57,9 @@ class Shop(ExitStack):
         own = {"PYTHONPATH": path, "XDG_STATE_HOME": str(self.folder / home), "TMPDIR": str(self.folder / home)}
         return {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")} | own
 
-    def start(self, name, *, workers, home="home"):
+    def start(self, name, *, workers, home="home", module=SITE):
         framework, command = SERVERS[name]
+        command = command.replace(SITE, module)
         port = unused_port()
         command = [sys.executable, "-m", *command.format(port=port, workers=workers).split()]
         server = self.enter_context(

@@ -34,12 +34,36 @@ def test_quota():
             served += [status for status, _, _ in shop.burst(2, "/orders", "acme")]
     assert sorted(served) == [200, 200, 200, 429]
 """
+AS_UNITTEST = """
+import unittest
+
+class Quota(unittest.TestCase):
+    def test_quota(self):
+        check()
+
+if __name__ == "__main__":
+    unittest.main()
+"""
+# The runner's own process never imports this library.
+IN_UNITTEST = WITH_SERVER.replace("test_quota", "check") + AS_UNITTEST
+CLIENT_IN_UNITTEST = WITH_CLIENT.replace("test_quota", "check") + AS_UNITTEST
+USAGE_DB = 'usage_db = "usage.db"'
+DJANGO_SETTINGS = "SECRET_KEY = 'any'"
 PYTEST = ["-m", "pytest", "-q", "-p", "no:cacheprovider", "--noconftest", "--disable-plugin-autoload"]
+
+
+RUNNERS = {
+    "pytest": [*PYTEST, "test_app.py"],
+    "unittest": ["-m", "unittest"],
+    "unittest.main": ["test_app.py"],
+    "Django": ["-m", "django", "test", "--settings", "settings"],
+}
 
 
 def run_twice_at_once(shop, source, arguments):
     (shop.folder / "test_app.py").write_text(source)
-    command = [sys.executable, *arguments, "test_app.py"]
+    (shop.folder / "settings.py").write_text(DJANGO_SETTINGS)
+    command = [sys.executable, *arguments]
     options = {"cwd": shop.folder, "env": shop.environment(), "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
     runs = [subprocess.Popen(command, text=True, **options) for _ in range(2)]
     outputs = [run.communicate()[0] for run in runs]
@@ -50,10 +74,13 @@ def run_twice_at_once(shop, source, arguments):
 @pytest.mark.parametrize(
     ("store", "source", "arguments"),
     [
-        pytest.param("", WITH_CLIENT, PYTEST, id="a test client"),
-        pytest.param("", WITH_CLIENT, [], id="a test client in a script"),
-        pytest.param('usage_db = "usage.db"', WITH_CLIENT, PYTEST, id="a test client and usage_db"),
-        pytest.param("", WITH_SERVER, PYTEST, id="a server that a test starts"),
+        pytest.param("", WITH_CLIENT, RUNNERS["pytest"], id="a test client"),
+        pytest.param("", WITH_CLIENT, ["test_app.py"], id="a test client in a script"),
+        pytest.param(USAGE_DB, WITH_CLIENT, RUNNERS["pytest"], id="a test client and usage_db"),
+        pytest.param(USAGE_DB, CLIENT_IN_UNITTEST, RUNNERS["Django"], id="a test client and usage_db in Django"),
+        *(pytest.param("", IN_UNITTEST, line, id=f"a server in {name}") for name, line in RUNNERS.items()),
+        pytest.param(USAGE_DB, IN_UNITTEST, RUNNERS["pytest"], id="a server and usage_db in pytest"),
+        pytest.param(USAGE_DB, IN_UNITTEST, RUNNERS["unittest"], id="a server and usage_db in unittest"),
     ],
 )
 def test_tests_pass_beside_a_running_app_and_leave_its_counts_alone(tmp_path, store, source, arguments):
@@ -68,10 +95,29 @@ def test_tests_pass_beside_a_running_app_and_leave_its_counts_alone(tmp_path, st
 
 
 @pytest.mark.slow
-def test_tests_with_a_usage_db_pass_twice(tmp_path):
-    with Shop(tmp_path, 'usage_db = "usage.db"', amount=3) as shop:
+@pytest.mark.parametrize(
+    ("store", "source", "runner"),
+    [(USAGE_DB, WITH_CLIENT, "pytest"), (USAGE_DB, IN_UNITTEST, "Django"), ("", IN_UNITTEST, "unittest")],
+    ids=["a test client", "a server and usage_db", "a server"],
+)
+def test_tests_pass_twice(tmp_path, store, source, runner):
+    with Shop(tmp_path, store, amount=3) as shop:
         for _ in range(2):
-            run_twice_at_once(shop, WITH_CLIENT, PYTEST)
+            run_twice_at_once(shop, source, RUNNERS[runner])
+
+
+@pytest.mark.slow
+def test_two_programs_that_run_in_one_folder_get_a_file_each_and_keep_it(tmp_path):
+    with Shop(tmp_path, "", amount=3) as shop:
+        for name in ("api", "maps"):
+            (tmp_path / f"{name}.py").write_text("from tests.ledger.shop_site import app")
+        for order, left in ((("api", "maps"), [2, 2]), (("maps", "api"), [1, 1])):
+            found = []
+            for name in order:
+                shop.start("Flask on gunicorn", workers=2, module=name)
+                found.append(shop.post(shop.ports[-1], "/orders", "acme")[1])
+            shop.close()
+            assert left == found
 
 
 @pytest.fixture

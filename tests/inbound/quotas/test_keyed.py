@@ -4,7 +4,7 @@ import asyncio
 import logging
 import re
 import tomllib
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from datetime import UTC, datetime
 from itertools import count
 
@@ -27,7 +27,9 @@ from ezthrottle_provider import (
 )
 from ezthrottle_provider.inbound.quotas import keyed
 from ezthrottle_provider.instrumentation import Refused
+from ezthrottle_provider.ledger.patience import Patience
 from ezthrottle_provider.ledger.steps import MAX_OWN_COUNTERS
+from ezthrottle_provider.loops.steps import run_blocking
 from ezthrottle_provider.testing import FakeClock, RecordingHook
 from flask_ezthrottle import FairQueue
 from testsupport.helpers import ROOT
@@ -90,7 +92,7 @@ def store(request, tmp_path):
 
 @pytest.fixture
 def one_bucket(monkeypatch):
-    """All keys meet in one bucket, so that a hundred of them do what half a million would."""
+    """All keys meet in one bucket, so that some hundreds of them do what two million would."""
     monkeypatch.setattr(keyed, "_BUCKETS", 1)
 
 
@@ -369,3 +371,18 @@ async def test_concurrent_calls_in_an_event_loop_are_exact(store, is_async):
     queue.provider.close()
 
     assert [200] * 5 + [429] * 15 == sorted(response.status_code for response in responses)
+
+
+@pytest.mark.extended
+def test_each_of_a_million_users_gets_its_own_count(store):
+    with closing(Provider(**store)) as provider:
+        quotas = provider.runtime.accounting.require_quotas()
+        quotas.storage.choose()
+
+        def is_served(user):
+            cost = keyed.KeyedCost.parse({"codes": 1}, user, "1/year")
+            result = run_blocking(quotas.keyed.take(cost, b"s" * 32, Patience(), is_random=False, enforces=True))
+            return not (result.shortage.wait_s or result.is_crowded)
+
+        assert all(map(is_served, range(1_000_000)))
+        assert not any(map(is_served, range(0, 1_000_000, 1_000)))

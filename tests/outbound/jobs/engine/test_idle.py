@@ -1,8 +1,7 @@
 """Idle keys and users cost an engine no work, and are eventually evicted."""
 
-import cProfile
 import gc
-import pstats
+import sys
 import weakref
 from collections.abc import Callable
 from functools import partial
@@ -50,9 +49,16 @@ def run_job(registry: QueueRegistry, number: int, key: str, now: float = 1.0) ->
 
 def calls_in(action: Callable[[], object]) -> int:
     """Return how many functions an action calls: a measure of work that does not depend on the machine."""
-    profile = cProfile.Profile()
-    profile.runcall(action)
-    return pstats.Stats(profile).total_calls  # type: ignore[attr-defined,no-any-return]
+    # cProfile would count other threads too, and a collection the finalizers of other tests.
+    events: list[str] = []
+    gc.disable()
+    sys.setprofile(lambda frame, event, argument: events.append(event))
+    try:
+        action()
+    finally:
+        sys.setprofile(None)
+        gc.enable()
+    return events.count("call") + events.count("c_call")
 
 
 @pytest.mark.parametrize("reason", ["learnt limits", "a cooldown", "a job for tomorrow"])
