@@ -6,7 +6,7 @@ Each write is one statement, so the file's lock is never held while its holder w
 import sqlite3
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import closing, contextmanager, nullcontext
 from importlib.resources import files
 from itertools import batched, chain, groupby
 from pathlib import Path
@@ -15,12 +15,14 @@ from typing import Any, Final
 from .about import About, Version
 from .book import Book, StoredPeriod, Total, Usage
 from .errors import StoreError
-from .file_format import ACCOUNT_COLUMNS, has_used_redis, open_existing, prepare, read_about, tables_of, write_about
+from .file_connection import connect
+from .file_format import ACCOUNT_COLUMNS, has_used_redis, prepare, read_about, tables_of, write_about
 from .file_report import FileHistory
 from .plans import Plan
 from .usage import DECIMALS, REQUESTS, MonthTotal, encode_terms, first_kept_month, month_of, text_of
 
 _ADD_COUNTS: Final = files(__package__).joinpath("sql", "add_counts.sql").read_text("utf-8")
+_TIMEOUT_S: Final = 5.0
 _MAX_VARIABLES: Final = 999  # of a statement, in any SQLite
 _READ_ROWS: Final = 1_000  # at a time, since a long read would keep the log from being emptied
 
@@ -199,10 +201,10 @@ class FileBook:
 @contextmanager
 def open_book(path: Path, *, writes: bool = False) -> Iterator[FileBook]:
     """With ``writes``, the file of an earlier release is migrated. Raises ``sqlite3.Error`` and ``OSError``."""
-    with open_existing(path) as db:
+    with closing(connect(path, _TIMEOUT_S)) as db:
         # This fails for a file of another program, which must stay as it is.
         db.execute("SELECT 1 FROM ezthrottle_usage LIMIT 0")
         if writes:
+            db.defer_syncs()
             prepare(db, path, time.time())
-        db.isolation_level = None
         yield FileBook(db, path)

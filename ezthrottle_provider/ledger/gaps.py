@@ -4,6 +4,7 @@ Workers and reports ask the same questions. So a report is right also before any
 """
 
 import glob
+import shlex
 import sqlite3
 import time
 from collections.abc import Iterator
@@ -52,9 +53,11 @@ def open_other(use: Use, book: Book, present: Use, *, writes: bool = False) -> I
 def recall(book: Book, memory: Memory) -> Recalled:
     """Return the app's stores. Two files that 0.10.0 has kept apart may be two apps', and nobody has moved one."""
     recalled = memory.recall()
-    about = book.about()
     present = memory.present
-    if present.redis or not (about.is_older or (not about.serial and not book.is_empty())):
+    if present.redis or not any(use.is_older and use.place != present.place for use in recalled.own):
+        return recalled
+    about = book.about()
+    if not about.is_older and (about.serial or book.is_empty()):
         return recalled
 
     def is_apart(use: Use) -> bool:
@@ -113,11 +116,7 @@ def doubts(book: Book, about: About, doubtful: list[Use], present: Use, *, write
             until = until or (time.time() if use.redis else Path(use.file).stat().st_mtime)
         if name:
             whose = f"the app in {use.home}" if use.home else "an app without a namespace"
-            remedy = f"--from-namespace {use.namespace}" if use.redis else use.file
-            reason = (
-                f"{whose} has recorded usage in {use.place}. If that is this app, run `ezthrottle usage import "
-                f"{remedy}`. A namespace for each app settles this"
-            )
+            reason = f"{whose} has recorded usage in {use.place}. If that is this app, run {_import_of(use)}"
             yield Gap(name, use.serial, reason, since, until + _LATE_S, is_doubt=True)
 
 
@@ -134,6 +133,11 @@ def leftovers_of(use: Use) -> Iterator[Gap]:
     if unsent := sorted(file.parent.glob(glob.escape(file.name) + UNSENT + "*/*.json")):
         reason = f"usage from an outage of Redis waits beside {file}. A worker with that Redis and file sends it"
         yield Gap(unsent[0].name, 1, reason, use.since)
+
+
+def _import_of(use: Use) -> str:
+    source = ["--from-namespace", use.namespace] if use.redis else [use.file]
+    return f"`ezthrottle usage import {shlex.join(source)}`"
 
 
 def _set_back(about: About, use: Use) -> Iterator[Gap]:
@@ -158,7 +162,7 @@ def _not_yet_added(book: Book, about: About, use: Use, present: Use) -> Iterator
     try:
         with open_other(use, book, present) as other:
             if lacks_usage(about, other):
-                reason = f"{use.place} has usage that this store lacks. Start a worker here, which adds it"
+                reason = f"{use.place} has usage that this store lacks. A worker here adds it, or {_import_of(use)}"
                 yield Gap(name, FOREVER, reason, 0)
     except OutOfReachError:
         pass

@@ -14,7 +14,7 @@ import os
 import re
 import time
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -22,7 +22,7 @@ import msgspec
 from msgspec import Struct
 
 from ezthrottle_provider.internal.app_identity import digest
-from ezthrottle_provider.internal.private_files import read_own, write_own
+from ezthrottle_provider.internal.private_files import open_own, read_own, try_lock, write_own
 
 from .usage import KEPT_DAYS
 
@@ -89,6 +89,15 @@ class Memory:
         own = [use for use in uses if self._is_own(use, program)]
         places = {use.place for use in own}
         return Recalled(own, [use for use in uses if use.place not in places and self._is_doubtful(use)])
+
+    @contextmanager
+    def turn(self) -> Iterator[bool]:
+        """Yield False while another worker of the machine adds stores, so that they do not all do the same work."""
+        with ExitStack() as stack:
+            has_turn = True
+            with suppress(OSError, IndexError):
+                has_turn = try_lock(stack.enter_context(open_own(self.folders[0] / "turn", os.O_CREAT | os.O_RDONLY)))
+            yield has_turn
 
     def knows(self, place: str) -> bool:
         return place == self.present.place or any(use.place == place for use in self._read_uses())

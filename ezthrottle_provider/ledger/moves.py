@@ -19,6 +19,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from ezthrottle_provider.internal.lifetimes import call_in_real_thread
+from ezthrottle_provider.monitor.background import cooperative
 
 from .about import About, Gap, Version
 from .book import Book
@@ -70,9 +71,9 @@ class Moves:
         self._keeper.join(_LAST_TIMEOUT_S)
         with suppress(*FAILURES), self._store.book() as book:
             self._rescue(book)
-            recalled = self._check_in(book, self._memory(), is_last=True)
-            if self._next_look_at == -inf:
-                add_others(book, self._memory(), recalled)
+            recalled, about = self._check_in(book, self._memory(), is_last=True)
+            if self._next_look_at == -inf and _others(recalled, about, self._memory().present):
+                self._add_others(book, self._memory(), recalled)
 
     def close_soon(self) -> None:
         self._is_open = False
@@ -82,7 +83,7 @@ class Moves:
         memory = self._memory()
         is_new = not book.about().serial and book.is_empty()
         self._has_written = True
-        recalled = self._check_in(book, memory)
+        recalled, about = self._check_in(book, memory)
         for use in recalled.own:
             memory.take_over(use)
         if is_new and memory.folders:
@@ -91,18 +92,17 @@ class Moves:
             unnamed = Use(namespace=UNNAMED, redis=memory.present.redis)
             if unnamed.redis and not memory.knows(unnamed.place):
                 unknown.append(unnamed)
-            _note_gaps(book, doubts(book, book.about(), unknown, memory.present, writes=True))
+            _note_gaps(book, doubts(book, about, unknown, memory.present, writes=True))
 
         for source in deleted:
             with suppress(*FAILURES):
                 add_counts(book, source, most=_AWAITED_COUNTS)
-        for use in _others(recalled, book.about(), memory.present):
+        for use in _others(recalled, about, memory.present):
             if not (use.id and book.about().has(use.id, use.serial)):
                 self._add_counts(book, use, memory)
 
         self._deleted += deleted
         self._is_open = True
-        self._watched_until = time.monotonic() + _WATCH_FOR_S
         self._keeper.hurry()
         self._on_change()
 
@@ -128,23 +128,30 @@ class Moves:
         memory = self._memory()
         with self._store.book() as book:
             self._rescue(book)
-            recalled = self._check_in(book, memory)
+            recalled, about = self._check_in(book, memory)
             if not self._has_doubted:
                 known = [use for use in recalled.doubtful if use.home]
-                _note_gaps(book, doubts(book, book.about(), known, memory.present))
+                _note_gaps(book, doubts(book, about, known, memory.present))
                 self._has_doubted = True
 
-            began_at = time.monotonic()
-            is_watching = began_at < self._watched_until
-            if began_at < self._next_look_at:
-                return True
-            found = add_others(book, memory, recalled, looks_at_all=is_watching)
+            return bool(_others(recalled, about, memory.present)) and self._add_others(book, memory, recalled)
 
-        if any(found):
+    def _add_others(self, book: Book, memory: Memory, recalled: Recalled) -> bool:
+        began_at = time.monotonic()
+        if began_at < self._next_look_at:
+            return True
+        with memory.turn() as has_turn:
+            if not has_turn:
+                return True
+            looks_at_all = self._next_look_at == -inf or began_at < self._watched_until
+            with cooperative():
+                has_changed = add_others(book, memory, recalled, looks_at_all=looks_at_all)
+
+        if has_changed:
             self._watched_until = time.monotonic() + _WATCH_FOR_S
         # A large store that keeps changing gets a tenth of the time.
         self._next_look_at = began_at + 10 * (time.monotonic() - began_at)
-        return is_watching and bool(found)
+        return time.monotonic() < self._watched_until
 
     def _rescue(self, book: Book) -> None:
         """This process can still read a file that was deleted under it."""
@@ -155,12 +162,13 @@ class Moves:
                     _log.warning("%s was deleted or replaced, so this worker has added what it had", self._store.name)
                 self._deleted.remove(source)
 
-    def _check_in(self, book: Book, memory: Memory, *, is_last: bool = False) -> Recalled:
+    def _check_in(self, book: Book, memory: Memory, *, is_last: bool = False) -> tuple[Recalled, About]:
         """Note the gaps of the store, and then tell the machine its state."""
         recalled = recall(book, memory)
         about = book.about()
         _note_gaps(book, lasting_gaps(book, about, recalled, memory.present))
-        book.note([("backup", "")] if about.backup_at else [])
+        if about.backup_at:
+            book.note([("backup", "")])
         _note_copies(book, about, recalled, memory.present)
 
         remembered = max((use.serial for use in recalled.own if use.id == about.id), default=0)
@@ -168,31 +176,31 @@ class Moves:
         if has_written or not about.id or remembered > about.serial:
             about = book.advance(remembered)
         elif not is_last:
-            return recalled
+            return recalled, about
         memory.remember(replace(_use_of(memory.present, about), is_closed=is_last))
-        return recalled
+        return recalled, about
 
 
-def add_others(book: Book, memory: Memory, recalled: Recalled, *, looks_at_all: bool = True) -> list[bool]:
-    """Add the app's other stores. Return for each that was looked at whether it had changed.
+def add_others(book: Book, memory: Memory, recalled: Recalled, *, looks_at_all: bool = True) -> bool:
+    """Add the app's other stores. Return whether one had changed.
 
     Without ``looks_at_all``, only the machine's memory says that, and knows nothing of the workers of 0.10.0.
     """
-    found = []
+    has_changed = False
     for use in _others(recalled, book.about(), memory.present):
         is_added = bool(use.id) and book.about().has(use.id, use.serial)
         if is_added and not looks_at_all:
             continue
         try:
             with open_other(use, book, memory.present, writes=True) as source:
-                found.append(_add_if_changed(book, source, use, memory))
+                has_changed |= _add_if_changed(book, source, use, memory)
         except OutOfReachError:
             if is_added and not use.redis:
                 memory.forget(use)
         except FAILURES:
             # The report says that it cannot be read.
-            found.append(False)
-    return found
+            continue
+    return has_changed
 
 
 def accept_gaps(book: Book, memory: Memory) -> list[Gap]:

@@ -38,12 +38,15 @@ class RedisBook:
         self._client = client
         self._names = names
         self._about = names.key(ABOUT)
+        self._since = 0.0  # as it was last read
 
     def of_namespace(self, namespace: str) -> RedisBook:
         return RedisBook(self._client, KeyNames(namespace))
 
     def about(self) -> About:
-        return redis_report.read_about(self._client, self._names)
+        about = redis_report.read_about(self._client, self._names)
+        self._since = about.since
+        return about
 
     def note(self, fields: Iterable[tuple[str, str]]) -> None:
         # What a file lacks because its app has used Redis is here.
@@ -57,7 +60,7 @@ class RedisBook:
 
     def advance(self, at_least: int = 0) -> About:
         now = time.time()
-        since = RedisUsage(self._client, self._names).since() or now
+        since = self._since or RedisUsage(self._client, self._names).since() or now
         arguments = [str(at_least), repr(now), secrets.token_hex(12), repr(since)]
         [words] = self._client.call([(_ADVANCE, [self._about], arguments)])
         return redis_report.about_of(words)
