@@ -83,8 +83,10 @@ def find_gaps(book: Book, memory: Memory) -> list[Gap]:
 def lasting_gaps(book: Book, about: About, recalled: Recalled, present: Use) -> Iterator[Gap]:
     """Yield what no worker can add. ``about`` must have been read after the memory."""
     for use in recalled.own:
-        if (use.place, use.file) != (present.place, present.file):
+        if use.file != present.file:
             yield from leftovers_of(use)
+        elif use.file and use.place != present.place:
+            yield from unsaved_gaps(Path(use.file))
         if use.secret and present.secret and use.secret != present.secret:
             reason = "the secret has changed, so each customer that is known by its key has a new name and a new quota"
             yield Gap("secret " + use.secret, 1, reason, use.at or time.time(), time.time())

@@ -71,7 +71,7 @@ def test_usage_credit_and_forget(tmp_path: Path, state_dir: Path, has_config: bo
 
         run("forget", "acme")
         assert {"id:globex": 1} == billed()
-        stored = b"".join(path.read_bytes() for path in (tmp_path / "lasting" / "ezthrottle").iterdir())
+        stored = b"".join(path.read_bytes() for path in (tmp_path / "lasting").rglob("*") if path.is_file())
         assert (False, True) == (b"id:acme" in stored, b"id:globex" in stored)
         assert [200, 200, 200, 429] == statuses("acme", 4)
     finally:

@@ -98,9 +98,9 @@ def test_usage_has_a_column_for_tokens_once_there_are_some() -> None:
         ledger.add_usage(ledger_row("id:anna", 1, tier="default"))
         ledger.add_usage(ledger_row("id:anna", 21, unit="tokens", tier="default"))
         ledger.close()
-    assert [42, 0] == [row["tokens"] for row in json.loads(ezthrottle("usage --db usage.db --json").output)]
+    assert [42, 0] == [row["tokens"] for row in json.loads(ezthrottle("usage --db usage.db --json").stdout)]
     assert ",id:anna,default,2,0,0.0,42\n" in ezthrottle("usage --db usage.db --csv").output
-    assert ["total", "3", "0", "0.0", "42"] == ezthrottle("usage --db usage.db").output.split()[-5:]
+    assert ["total", "3", "0", "0.0", "42"] == ezthrottle("usage --db usage.db").stdout.split()[-5:]
     assert 2 == forget_in_file("usage.db", "id:anna")
 
 

@@ -1,10 +1,12 @@
 """The outbound engine from outside: job fields, request headers, returned objects, failure reasons and metrics."""
 
+import annotationlib
 import asyncio
 import importlib.resources
 import json
 import time
 from collections.abc import Callable, Iterator, Mapping
+from dataclasses import is_dataclass
 from importlib.resources.abc import Traversable
 from pathlib import Path
 from types import MappingProxyType
@@ -282,9 +284,11 @@ def _metrics(client: Any) -> dict[str, Any]:
     samples |= {"WaitCause": "turn", "tuple[Wait, ...]": ()}
     for name in instrumentation.__all__:
         event = getattr(instrumentation, name)
-        fields = getattr(event, "__dataclass_fields__", {})
-        if "at" in fields and all(field.type in samples for field in fields.values()):
-            hook(event(**{field: samples[found.type] for field, found in fields.items()}))
+        classes = reversed(event.__mro__) if is_dataclass(event) else ()
+        hints = [annotationlib.get_annotations(one, format=annotationlib.Format.STRING) for one in classes]
+        fields = {field: kind for hint in hints for field, kind in hint.items()}
+        if "at" in fields and all(kind in samples for kind in fields.values()):
+            hook(event(**{field: samples[kind] for field, kind in fields.items()}))
     labels: dict[str, set[str]] = {}
     for metric in (*hook.registry.collect(), *OutboundCollector(client).collect()):
         for sample in metric.samples:

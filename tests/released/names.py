@@ -3,6 +3,7 @@
 Every name is looked up by import, as a program does it, so its definition may move to another module.
 """
 
+import annotationlib
 import ast
 import dataclasses
 import dis
@@ -84,7 +85,15 @@ def describe_names(paths: Iterable[str]) -> dict[str, Any]:
 def describe_class(cls: type) -> dict[str, Any]:
     """Describe a class: its constructor if users call it, its methods and its attributes."""
     own = [one for one in cls.__mro__ if _is_ours(one)]
-    names = {name for one in own for name in (*vars(one), *vars(one).get("__annotations__", ()), *_assigned(one))}
+    names = {
+        name
+        for one in own
+        for name in (
+            *vars(one),
+            *annotationlib.get_annotations(one, format=annotationlib.Format.STRING),
+            *_assigned(one),
+        )
+    }
     names &= DOCUMENTED_MEMBERS.get(cls.__name__, names)
     members = {
         name: inspect.getattr_static(cls, name, None)

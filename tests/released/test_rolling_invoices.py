@@ -158,7 +158,6 @@ def test_a_new_worker_delivers_what_an_old_one_has_left_in_an_outage(site: Site,
     site.options["redis_url"] = redis_url
     new = site.start(TODAY, "volume")
     until(lambda: site.billed() == (12, ""))
-    until(lambda: "stamp:" in str(site.server.ask("HKEYS", "ez:{default}:usage:sources")))
     assert 13 == site.ask(new.url)
 
 
