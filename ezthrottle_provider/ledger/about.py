@@ -108,7 +108,7 @@ class About:
             if name != self.id and (name not in self.gaps or gap.serial > self.gaps[name].serial):
                 yield gap.as_field()
         for name, serial in other.accepted.items():
-            if not self.has_accepted(name, serial):
+            if name != self.id and not self.has_accepted(name, serial):
                 yield "accepted " + name, str(serial)
         if other.since and not 0 < self.since <= other.since:
             yield "since", repr(other.since)

@@ -469,7 +469,7 @@ class Month:
 
 def judge(seed, redises, kind):
     """Return what went wrong, if anything, and the month."""
-    with tempfile.TemporaryDirectory(prefix="month") as root:
+    with tempfile.TemporaryDirectory(prefix="month", ignore_cleanup_errors=True) as root:
         os.environ.update(HOME=root, XDG_STATE_HOME=root + "/state", TMPDIR=root)
         for server in redises:
             server.flush()
