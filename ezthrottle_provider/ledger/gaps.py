@@ -85,7 +85,7 @@ def lasting_gaps(book: Book, about: About, recalled: Recalled, present: Use) -> 
     for use in recalled.own:
         if use.file != present.file:
             yield from leftovers_of(use)
-        elif use.file and use.place != present.place:
+        elif present.redis and not use.redis:
             yield from unsaved_gaps(Path(use.file))
         if use.secret and present.secret and use.secret != present.secret:
             reason = "the secret has changed, so each customer that is known by its key has a new name and a new quota"
