@@ -13,6 +13,7 @@ Both stores keep this as texts by name, which are a stored format::
     has <id>@<place>  -> the same, of a copy of this store as it was when the two parted
     gap <name>        -> a ``Gap``
     accepted <name>   -> the serial up to which an operator has accepted that gap
+    foreign <id>      -> set if an operator has taken that store for another app's
 """
 
 import time
@@ -26,6 +27,7 @@ from msgspec.structs import replace
 
 from .usage import month_of
 
+FOREIGN: Final = "foreign "  # before the id of a store that an operator has taken for another app's
 FOREVER: Final = 2**53  # a serial that no store reaches
 _LAST_TIME: Final = 4e9
 
@@ -60,7 +62,10 @@ class Gap(Struct, frozen=True):
         return replace(self, since=min(self.since, earlier.since))
 
     def acceptance(self) -> tuple[str, str]:
-        return "accepted " + self.name, str(FOREVER if self.is_doubt else self.serial)
+        """That of a doubt ends the question, but does not keep a store away that turns out to be the app's."""
+        if self.is_doubt:
+            return FOREIGN + self.name, "1"
+        return "accepted " + self.name, str(self.serial)
 
     def as_field(self) -> tuple[str, str]:
         return "gap " + self.name, msgspec.json.encode(self).decode()
@@ -79,6 +84,7 @@ class About:
         self.versions = _decoded(fields, "has ", Version)
         self.gaps = _decoded(fields, "gap ", Gap)
         self.accepted = _decoded(fields, "accepted ", int)
+        self.foreign = set(_decoded(fields, FOREIGN, int))
 
     def has(self, name: str, serial: int) -> bool:
         """Return whether this store has another one up to a serial, or an operator has accepted that it lacks it."""
@@ -90,7 +96,8 @@ class About:
         return self.accepted.get(name, -1) >= serial
 
     def open_gaps(self, further: Iterable[Gap] = ()) -> list[Gap]:
-        gaps = sorted([*self.gaps.values(), *further], key=attrgetter("serial"))
+        asked = [gap for gap in (*self.gaps.values(), *further) if not (gap.is_doubt and gap.name in self.foreign)]
+        gaps = sorted(asked, key=attrgetter("serial"))
         latest: dict[str, Gap] = {}
         for gap in (one for one in gaps if not self.has(one.name, one.serial)):
             latest[gap.name] = gap.covering(latest.get(gap.name, gap))
@@ -108,8 +115,10 @@ class About:
             if name != self.id and (name not in self.gaps or gap.serial > self.gaps[name].serial):
                 yield gap.as_field()
         for name, serial in other.accepted.items():
-            if name != self.id and not self.has_accepted(name, serial):
+            if not self.has_accepted(name, serial):
                 yield "accepted " + name, str(serial)
+        for name in other.foreign - self.foreign:
+            yield FOREIGN + name, "1"
         if other.since and not 0 < self.since <= other.since:
             yield "since", repr(other.since)
 

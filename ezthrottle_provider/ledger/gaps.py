@@ -110,7 +110,7 @@ def doubts(book: Book, about: About, doubtful: list[Use], present: Use, *, write
     """Yield a gap for each store that may be the app's."""
     for use in doubtful:
         name, since, until = use.id, use.since, use.at
-        if name and about.has(name, use.serial):
+        if name and (name in about.foreign or about.has(name, use.serial)):
             continue
         with suppress(*FAILURES), open_other(use, book, present, writes=writes) as other:
             name = "" if other.is_empty() else other.about().id

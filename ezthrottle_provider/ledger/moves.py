@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from ezthrottle_provider.internal.lifetimes import call_in_real_thread
 from ezthrottle_provider.monitor.background import cooperative
 
-from .about import FOREVER, About, Gap, Version
+from .about import FOREIGN, About, Gap, Version
 from .book import Book
 from .gaps import FAILURES, OutOfReachError, copy_name, doubts, find_gaps, lasting_gaps, open_other, recall
 from .importing import add_counts, add_store
@@ -235,10 +235,10 @@ def _add_if_changed(book: Book, source: Book, use: Use, memory: Memory) -> bool:
     added = add_store(book, source)
     if not use.id:
         memory.remember(_use_of(use, theirs))
-    if theirs.has_accepted(about.id, FOREVER):
+    if about.id in theirs.foreign:
         # An operator has taken this store for another app's, which it has turned out not to be.
         with suppress(*FAILURES):
-            source.note([("accepted " + about.id, "")])
+            source.note([(FOREIGN + about.id, "")])
     if theirs.id not in about.versions:
         reason = f"the app has gone on in {memory.present.place}, and has its later usage there"
         with suppress(*FAILURES):
