@@ -127,7 +127,6 @@ WARNINGS: list[tuple[dict[str, Any], str, str]] = [
     ),
     ({"pools": {"exports": {"max_concurrent": 2}}}, "W016", "inbound.pools.exports"),
     *each("W016", "tiers.unverified.overage", "allow"),
-    *each("W016", "tiers.unverified.overage_price", 1),
     *each("W027", "identify", "header:x-api-key", "header:x-token", "bearer", "shop:key_in_query"),
 ]
 # E001, E002, W007 in a file, W013: from sources, below. E020: resolve_reference. The others: found at run time.

@@ -91,7 +91,7 @@ def test_invalid_credentials_get_only_the_anonymous_quota(deploy, kind, url, sta
         invented = [(url, site.credential(kind, user, is_valid=False)) for user in range(1, 13)]
         statuses = send_in_turn(site, invented)
         assert_holds(2, statuses, status)
-        assert site.runs <= (statuses.count(200) + site.size if status == 200 else 0)  # one probation for each worker
+        assert site.runs <= (statuses.count(200) + site.size if status == 200 else 0)  # one trial for each worker
 
 
 def test_repeated_requests_queue_as_their_account_or_warn_once(deploy, case, kind):

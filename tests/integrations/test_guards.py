@@ -18,6 +18,7 @@ from django.http import HttpResponse
 from django.test import override_settings
 from django.urls import path as route
 from fastapi import Depends, FastAPI, Request, Response
+from fastapi.testclient import TestClient
 
 import django_ezthrottle.conf
 import django_ezthrottle.decorators
@@ -304,3 +305,26 @@ def test_no_rate_header_is_sent_twice(start):
     assert (["7"], ["1"]) == (headers.get_list("x-ratelimit-limit"), headers.get_list("x-ezthrottle-rps"))
     [items] = headers.get_list("ratelimit")
     assert items.startswith('"own";r=1, "quota";r=8')
+
+
+@pytest.mark.parametrize("framework", ["fastapi", "flask"])
+@pytest.mark.parametrize(("methods", "served"), [(["GET"], 2), (["GET", "OPTIONS"], 0)])
+def test_a_preflight_with_the_key_in_its_query_is_free_unless_the_handler_takes_it(framework, methods, served):
+    options = {"identify": f"{__name__}:key_in_query", "resolve": Customer, **tier(quota="2/year")}
+    if framework == "flask":
+        site = flask.Flask("example")
+        FairQueue(site, **options)
+        site.add_url_rule("/", "view", str, methods=methods)
+        client = httpx.Client(transport=httpx.WSGITransport(site), base_url="http://shop")
+    else:
+        api = FastAPI()
+        api.add_api_route("/", lambda: "", methods=methods)
+        client = TestClient(ASGIFairQueue(api, **options))
+
+    for _ in range(REQUESTS):
+        client.options("/?acme", headers=PREFLIGHT)
+    assert served == [client.get("/?acme").status_code for _ in range(REQUESTS)].count(200)
+
+
+def key_in_query(headers, scope):
+    return scope["query_string"].decode()

@@ -60,7 +60,7 @@ def post(client, keys):
 @pytest.mark.parametrize("status", [201, 409, 500])
 @pytest.mark.parametrize("strategy", STRATEGIES)
 @pytest.mark.parametrize("make_client", [fastapi_client, flask_client, django_client])
-def test_post_on_probation_keeps_its_response(make_client, strategy, status):
+def test_post_on_trial_keeps_its_response(make_client, strategy, status):
     orders = []
     tiers = {"unverified": {"quota": "2/hour", "strategy": strategy}}
     with make_client(lambda request: orders.append(1) or status, tiers=tiers) as client:

@@ -5,14 +5,15 @@
 
 import random
 from collections import Counter, defaultdict
+from contextlib import suppress
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
-from itertools import count
+from itertools import count, islice
 from typing import NamedTuple
 from zoneinfo import ZoneInfo
 
 from ezthrottle_provider import Customer, Provider, WSGIFairQueue, set_cost, set_customer, take_quota
-from ezthrottle_provider.errors import IncompleteReportError
+from ezthrottle_provider.errors import IncompleteReportError, QuotaExceededError
 from ezthrottle_provider.testing import FakeClock
 
 from .judge import Faulty
@@ -51,7 +52,7 @@ PLANS = {
 
 
 class Event(NamedTuple):
-    """A response that a client has got, or with the status None a refund."""
+    """A response that a client has got, a charge, or with the status None a refund."""
 
     day: date
     customer: str
@@ -114,6 +115,8 @@ class Worker:
     def _app(self, environ, start_response):
         customer, amount, status = environ["test.arguments"]
         set_customer(environ, customer)
+        if environ["PATH_INFO"] == "/stream":
+            return self._stream(environ, start_response, amount)
         if environ["PATH_INFO"] == "/chat":
             set_cost(environ, {"tokens": float(amount)})
         if environ["PATH_INFO"] == "/export":
@@ -121,14 +124,37 @@ class Worker:
         start_response(f"{status} Status", [])
         return [b""]
 
-    def post(self, path, customer, amount, status):
+    def _stream(self, environ, start_response, spent):
+        """Each chunk is a token, and takes an export. The answer ends when there is none left."""
+        spent["tokens"] += TENTH
+        set_cost(environ, {"tokens": float(spent["tokens"])})
+        start_response("200 OK", [])
+        return self._chunks(environ, spent)
+
+    def _chunks(self, environ, spent):
+        try:
+            with suppress(QuotaExceededError):
+                for _ in range(4):
+                    take_quota(environ, {"exports": 1})
+                    spent.update(exports=1, tokens=1)
+                    set_cost(environ, {"tokens": float(spent["tokens"])})
+                    yield b"token"
+        finally:
+            spent["tokens"] += TENTH
+            set_cost(environ, {"tokens": float(spent["tokens"])})
+
+    def open(self, path, customer, amount, status):
         environ = {"REQUEST_METHOD": "POST", "PATH_INFO": path, "REMOTE_ADDR": "192.0.2.1", "wsgi.input": None}
         environ |= {"test.arguments": (customer, amount, status), "HTTP_X_API_KEY": customer.id}
         started = []
         body = self._queue(environ, lambda status, headers: started.append(status))
+        return int(started[0][:3]), body
+
+    def post(self, *request):
+        status, body = self.open(*request)
         list(body)
-        getattr(body, "close", lambda: None)()
-        return int(started[0][:3])
+        body.close()
+        return status
 
     def recover(self):
         self.store.fault = ""
@@ -144,6 +170,8 @@ class Months:
         self.log = []
         self.seen = Counter()
         self.workers = []
+        self._killed = []
+        self._streams = []  # the garbage collector would end an open one
         self._options = options
         self._end_minutes = end_minutes
         self._plans = dict(PLANS)
@@ -156,7 +184,7 @@ class Months:
         events = {
             self.request: 40, self.burst: 8, self.pass_time: 14, self.change_plan: 6, self.change_price: 3,
             self.rename_tier: 1, self.change_billing_day: 3, self.refund: 5, self.switch_dry_run: 2, self.switch_off: 2,
-            self.restart: 2, self.outage: 5,
+            self.restart: 2, self.outage: 5, self.stream: 8, self.kill: 2, self.charge: 5,
         }  # fmt: skip
         try:
             self.workers += [self._new_worker() for _ in range(self.chance.randint(1, 4))]
@@ -165,7 +193,7 @@ class Months:
                 event()
             self.compare()
         finally:
-            for worker in self.workers:
+            for worker in self.workers + self._killed:
                 worker.store.fault = ""
                 worker.provider.close()
 
@@ -179,6 +207,36 @@ class Months:
         self.seen[status] += 1
         self._note(name, status, {"requests": Decimal(1)} | ({unit: amount} if unit else {}))
         return status
+
+    def stream(self, worker=None, *, is_closed=True):
+        """The client may hang up after any chunk."""
+        name = self.chance.choice(list(ZONES))
+        self.clock.advance(1)
+        spent = Counter()
+        status, body = (worker or self.chance.choice(self.workers)).open("/stream", self._customer(name), spent, 200)
+        self._streams.append(chunks := iter(body))
+        list(islice(chunks, self.chance.randint(1, 5)))
+        if is_closed:
+            body.close()
+        self._note(name, status, {"requests": Decimal(1), **spent})
+
+    def kill(self):
+        """A worker with an open stream is never heard of again, a second after that has last reported."""
+        worker = self.workers.pop(0)
+        self.stream(worker, is_closed=False)
+        worker.ledger.flush()
+        worker.ledger.post = worker.ledger.add_usage = lambda *arguments: None
+        self._killed.append(worker)
+        self.workers.append(self._new_worker())
+
+    def charge(self):
+        """A task may run twice, on any worker."""
+        name = self.chance.choice(list(ZONES))
+        units = {"tokens": self.chance.randint(1, 40) * TENTH, "exports": Decimal(self.chance.randint(0, 2))}
+        self.clock.advance(1)
+        for worker in self.chance.choices(self.workers, k=self.chance.randint(1, 2)):
+            worker.provider.charge(self._customer(name), units, idempotent_key=len(self.log))
+        self._note(name, 200, units)
 
     def burst(self):
         name = self.chance.choice(list(ZONES))

@@ -44,7 +44,7 @@ def test_a_customer_is_immutable_and_has_keyword_only_options():
 
     assert customer == Customer("acme", tier="pro", weight=2, priority=9)
     fields = "id='acme', tier='pro', weight=2, priority=9, timezone='', billing_day=None, quota=(), name=''"
-    assert f"Customer({fields}, rps=None, burst=None, max_concurrent=None)" == repr(customer)
+    assert f"Customer({fields}, rps=None, burst=None, max_concurrent=None, max_streams=None)" == repr(customer)
     with pytest.raises(AttributeError):
         customer.tier = "free"
     with pytest.raises(TypeError):

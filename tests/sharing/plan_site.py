@@ -64,6 +64,10 @@ def fastapi():
     async def chat():
         return StreamingResponse(answer())
 
+    @app.get("/in-thread")
+    def in_thread(request: Request):
+        work_in_thread(request, request.query_params)
+
     app.get("/export", dependencies=[Depends(policy(max_concurrent=1))])(work)
     app.get("/{other}")(work)
     return app

@@ -1,4 +1,4 @@
-"""On real servers, a plan's rate and concurrency hold from the first request, with a new token for each."""
+"""On real servers, a plan's rate and concurrency hold from the first request, whether or not its token is new."""
 
 import http.client
 import os
@@ -54,7 +54,7 @@ def launch(folder, name, **options):
     return Servers(folder, command, app=app, **{"tiers": TIERS, "max_wait": 60, **options})
 
 
-def load(servers, seconds, *clients):
+def load(servers, seconds, *clients, path="/work", uses_of_token=1):
     """Each client is (customer, seconds of work, pause). Return for each the statuses and times of its requests."""
     ends_at = time.monotonic() + seconds
 
@@ -63,7 +63,8 @@ def load(servers, seconds, *clients):
         while (began := time.monotonic()) < ends_at:
             token = next(_tokens)
             with closing(http.client.HTTPConnection("127.0.0.1", servers.ports[token % len(servers.ports)])) as link:
-                link.request("GET", f"/work?seconds={work_s}", headers={"authorization": f"{customer}-{token}"})
+                key = f"{customer}-{token // uses_of_token}"
+                link.request("GET", f"{path}?seconds={work_s}", headers={"authorization": key})
                 results.append((status_of(link), time.monotonic() - began))
             time.sleep(pause_s)
         return results
@@ -88,6 +89,16 @@ def used_s(spans, since, until_at):
 def test_no_more_than_max_concurrent_run(tmp_path, layout, name):
     with launch(tmp_path, name, **layout) as servers:
         assert {200} == statuses_in(load(servers, 1.5, *[("capped-acme", 0.1, 0)] * 12))
+        assert 3 == most_at_once(servers.spans("acme"))
+
+
+@pytest.mark.parametrize("name", extended_except(SERVERS, "uvicorn", "threads"))
+def test_no_more_run_under_a_whole_plan_whose_tokens_the_workers_are_learning(tmp_path, layout, name):
+    plan = {"max_concurrent": 3, "rps": 200, "burst": 20, "quota": "9999/day;999 tokens/month", "max_streams": 2}
+    with launch(tmp_path, name, **layout, tiers={"whole": plan}) as servers:
+        for path in ("/in-thread", "/work"):
+            results = load(servers, 1.5, *[("whole-acme", 0.05, 0)] * 12, path=path, uses_of_token=20)
+            assert {200} == statuses_in(results)
         assert 3 == most_at_once(servers.spans("acme"))
 
 

@@ -216,7 +216,8 @@ local function write_entry(e)
   local open = max(0, was_open + e.opens)
   state.open = open > 0 and open or nil
   state.opened_at = open > 0 and (e.opens > 0 and now() or state.opened_at) or nil
-  if e.is_sample then state.mean = state.mean and state.mean + (e.cost - state.mean) / 8 or e.cost end
+  local sample = e.cost + e.estimate
+  if e.is_sample then state.mean = state.mean and state.mean + (sample - state.mean) / 8 or sample end
 
   local held = e.holds_open and 1 or 0
   local before, after = max(state.alerted or 0, e.used - held * was_open), rounded(e.used + e.cost - held * open)

@@ -69,7 +69,10 @@ CREATE TEMP TRIGGER apply_part INSTEAD OF INSERT ON part BEGIN
         previous = max(0, previous + min(0, used + new.cost)),
         open = max(0, open + new.opens),
         opened_at = CASE WHEN new.opens > 0 THEN new.now ELSE opened_at END,
-        mean = CASE WHEN NOT new.is_sample THEN mean WHEN mean THEN mean + (new.cost - mean) / 8.0 ELSE new.cost END,
+        mean = CASE
+            WHEN NOT new.is_sample THEN mean
+            WHEN mean THEN mean + (new.cost + new.estimate - mean) / 8.0
+            ELSE new.cost + new.estimate END,
         rose_from = CASE
             WHEN new.alert_at
                 AND round(used + weighted + new.cost, 9) - new.holds_open * max(0, open + new.opens)

@@ -153,7 +153,7 @@ def test_a_yearly_quota_is_billed_in_the_month_that_goes_over(shop):
     ("tier", "advice"),
     [
         (PRO | {"quota": "9 tokens/month"}, "overage_price = { tokens = ... }"),
-        (PRO | {"overage_price": {"token": 1}}, "is for token, in which the tier has no quota"),
+        (PRO | {"overage_price": {"request": 1}}, "is for request, in which the tier has no quota"),
         (PRO | {"overage": "reject", "max_overage": 1}, 'set overage = "allow"'),
         (PRO | {"overage_price": {"requests": -1}}, "overage_price.requests"),
         (PRO | {"free_statuses": ["5XXX"]}, "free_statuses"),

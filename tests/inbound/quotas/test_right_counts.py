@@ -84,26 +84,21 @@ def test_a_bare_id_keeps_the_stored_plan(providers, store_server, tmp_path, stor
 
 
 def test_a_customer_that_only_ever_had_a_bare_id_is_known_to_scripts(providers, tmp_path):
-    options = {"usage_db": str(tmp_path / "usage.db"), "tiers": {"pro": {"quota": "5/year"}}}
+    options = {"usage_db": str(tmp_path / "usage.db"), "tiers": {"default": {"quota": "5 tokens/year"}}}
     with closing(providers(**options)) as worker:
         client_of(worker, lambda name: set_customer(request, "acme") or "")()
-    providers(**options).credit("acme", 1)
+    providers(**options).credit("acme", {"tokens": 1})
     with pytest.raises(ValueError, match="nothing was refunded"):
-        providers(**options).credit("acne", 1)
+        providers(**options).credit("acne", {"tokens": 1})
 
 
 @pytest.mark.parametrize("tiers", [{}, {"free": {"quota": "5/year"}}], ids=["no quotas", "those of others"])
 @pytest.mark.parametrize("how", ["set_customer", "resolve"])
-def test_a_known_customer_without_a_quota_can_be_credited(providers, tiers, how):
+def test_a_credit_for_a_known_customer_without_a_quota_is_an_error(providers, tiers, how):
     provider = providers(tiers=tiers, resolve=Customer if how == "resolve" else None)
-
-    def view(name):
-        set_customer(request, "key")
+    assert 200 == client_of(provider, lambda name: set_customer(request, "key") or "")()
+    with pytest.raises(ValueError, match="nothing was refunded"):
         provider.credit("key", 1)
-        return "", 502
-
-    assert 502 == client_of(provider, view)()
-    provider.credit("key", 1)
 
 
 def accounts_app(providers, **route):
