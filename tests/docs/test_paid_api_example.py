@@ -1,12 +1,15 @@
 """The paid API through a month on four workers, which move to Redis in the middle."""
 
+import json
 import os
 import subprocess
 import sys
+import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from datetime import UTC, datetime, timedelta
+from itertools import islice
 from pathlib import Path
 
 import httpx
@@ -39,23 +42,34 @@ def set_day(days):
 
 
 @contextmanager
-def four_workers():
+def serve(workers=4):
     port = unused_port()
 
-    def get(name, path):
+    def get(name, path, method="GET", *, stream=False):
         headers = {"authorization": f"Bearer demo-key-of-{name}", "connection": "close"}
-        return client.get(f"http://127.0.0.1:{port}{path}", headers=headers)
+        request = client.build_request(method, f"http://127.0.0.1:{port}{path}", headers=headers)
+        return client.send(request, stream=stream)
 
     def is_ready():
         with suppress(httpx.TransportError):
             return get("ada", "/usage").is_success
 
-    options = ["--app-dir", EXAMPLE, "--port", str(port), "--workers", "4", "--timeout-worker-healthcheck", "60"]
+    options = [
+        "--app-dir",
+        EXAMPLE,
+        "--port",
+        str(port),
+        "--workers",
+        str(workers),
+        "--timeout-worker-healthcheck",
+        "60",
+    ]
     with (
         httpx.Client(timeout=30) as client,
         Launched([sys.executable, "-m", "uvicorn", *options, "api:app"], grace_s=30.0) as server,
     ):
         server.wait_until(is_ready)
+        get.server = server
         yield get
 
 
@@ -80,12 +94,12 @@ def test_each_invoice_has_the_amount_that_its_customer_expects(tmp_path, monkeyp
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
     monkeypatch.setenv("EZTHROTTLE_USAGE_DB", str(tmp_path / "usage.db"))
 
-    with four_workers() as get:
+    with serve() as get:
         served = live_through(range(7), get)
     with redis_server() as redis:
         monkeypatch.setenv("EZTHROTTLE_REDIS_URL", redis.url + "?socket_timeout=1")
         monkeypatch.setenv("EZTHROTTLE_SECRET", "0123456789abcdef" * 4)
-        with four_workers() as get:
+        with serve() as get:
             served += live_through(range(7, 13), get)
             assert {"used": 390, "left": 0} == get("cleo", "/usage").json()["tokens-per-month"]
             # Ada has reached her cap, and the others have begun their next month.
@@ -117,3 +131,43 @@ def test_each_invoice_has_the_amount_that_its_customer_expects(tmp_path, monkeyp
             "total: 0.69",
         ],
     } == {file.name: file.read_text().splitlines() for file in Path("invoices").iterdir()}
+
+
+def test_streams_and_tasks_are_billed_through_hang_ups_and_a_killed_worker(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("EZTHROTTLE_USAGE_DB", str(tmp_path / "usage.db"))
+    long_text = "/echo?text=" + "+".join("a" * 200)
+
+    def billed():
+        command = [
+            sys.executable,
+            "-c",
+            "from ezthrottle_provider.cli import main; main()",
+            "usage",
+            "--json",
+            "--db",
+            "usage.db",
+        ]
+        rows = json.loads(subprocess.run(command, capture_output=True, check=True).stdout)
+        return {row["customer"]: (row["requests"], row["tokens"]) for row in rows}
+
+    with serve(workers=1) as get:
+        assert "a\nb\nc\n" == get("cleo", "/echo?text=a+b+c").text
+        for _ in range(2):
+            assert 202 == get("cleo", "/documents/1?text=a+b", "PUT").status_code
+        with closing(get("bob", long_text, stream=True)) as stream:
+            before_hang_up = len(list(islice(stream.iter_lines(), 5)))
+
+        arrivals = []
+        with closing(get("ada", long_text, stream=True)) as stream, suppress(httpx.TransportError):
+            for _ in stream.iter_lines():
+                arrivals.append(time.monotonic())
+                if len(arrivals) == 25:
+                    get.server.kill()
+                    killed_at = time.monotonic()
+
+    found = billed()
+    assert (3, 3 + 2) == found["id:cleo"]
+    # A token may have been on its way.
+    assert found["id:bob"] in [(1, before_hang_up + more) for more in range(3)]
+    assert sum(at < killed_at - 1 for at in arrivals) <= found["id:ada"][1] <= len(arrivals) + 1
