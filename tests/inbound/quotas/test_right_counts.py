@@ -1,11 +1,12 @@
 """A request counts once, and for the right account; so does its refund."""
 
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 
 import pytest
 from flask import Flask, request
+from werkzeug.test import Client
 
-from ezthrottle_provider import Customer, Provider, set_cost, set_customer, take_quota
+from ezthrottle_provider import Customer, Provider, WSGIFairQueue, set_cost, set_customer, take_quota
 from flask_ezthrottle import FairQueue
 
 SECRET = "s" * 32
@@ -154,3 +155,19 @@ def test_a_used_up_unit_blocks_only_the_paths_of_a_template_that_use_it(provider
     # Ever new paths gain only a few requests.
     assert [200] * 3 + [429] * 2 == [ask(f"/tools/{name}") for name in "abcde"]
     assert 200 == ask("/tools/clock")
+
+
+def test_a_known_key_whose_request_fails_before_it_is_named_counts_for_its_address(providers):
+    def app(environ, start_response):
+        if environ["QUERY_STRING"]:
+            raise RuntimeError("the database is away")
+        set_customer(environ, "acme")
+        start_response("200 OK", [])
+        return []
+
+    provider = providers(tiers={"default": {"quota": "9/day"}})
+    client = Client(WSGIFairQueue(app, provider=provider))
+    for query in ("", "", "fails"):
+        with suppress(RuntimeError):
+            client.get(query_string=query, headers={"x-api-key": "key"}, buffered=True)
+    assert {"id:acme": 2, "ip:*": 1} == {row.customer: row.requests for row in provider.report()}
