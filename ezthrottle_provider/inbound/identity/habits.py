@@ -26,11 +26,12 @@ class Credential(Struct, frozen=True):
 
     kind: str  # "token", "session", or "cookie" for any other
     fingerprint: int
+    sender: int  # the fingerprint together with the address
     route: str
     is_safe: bool  # the response can be replaced by a 429
     is_checked: bool  # the route is known to name customers
     was_accepted: bool  # the app has named a customer for it
-    has_failed: bool  # the app has lately named nobody for it
+    has_failed: bool  # the app has lately named nobody for this sender
 
 
 class Habits:
@@ -39,7 +40,7 @@ class Habits:
     def __init__(self) -> None:
         self._namings: OrderedDict[str, Naming] = OrderedDict()  # by path without ids, and by template
         self._accepted: OrderedDict[int, None] = OrderedDict()
-        self._unnamed_until: OrderedDict[tuple[int | str, str], float] = OrderedDict()  # by fingerprint or account
+        self._unnamed_until: OrderedDict[tuple[int | str, str], float] = OrderedDict()  # by sender or account
 
     def naming_of_path(self, policy: RoutePolicy) -> Naming | None:
         return self._namings.get(policy.masked_path)
@@ -68,12 +69,17 @@ class Habits:
     def record_unnamed(self, account: str, policy: RoutePolicy, now: float) -> None:
         put_bounded(self._unnamed_until, (account, policy.masked_path), now + _RECHECK_S, _MAX_CREDENTIALS)
 
-    def credential(self, kind: str, fingerprint: int, policy: RoutePolicy, now: float, *, is_safe: bool) -> Credential:
+    def credential(
+        self, kind: str, fingerprint: int, address: str, policy: RoutePolicy, now: float, *, is_safe: bool
+    ) -> Credential:
         route = policy.route
-        has_failed = any(now < self._unnamed_until.get((fingerprint, one), now) for one in (_ANY_ROUTE, route))
+        sender = hash((fingerprint, address))
+        has_failed = any(now < self._unnamed_until.get((sender, one), now) for one in (_ANY_ROUTE, route))
         naming = self.naming_of(policy)
         is_checked = naming != "nobody" and (is_safe or naming != "sometimes")
-        return Credential(kind, fingerprint, route, is_safe, is_checked, fingerprint in self._accepted, has_failed)
+        return Credential(
+            kind, fingerprint, sender, route, is_safe, is_checked, fingerprint in self._accepted, has_failed
+        )
 
     def record_accepted(self, credential: Credential) -> None:
         put_bounded(self._accepted, credential.fingerprint, None, _MAX_CREDENTIALS)
@@ -83,4 +89,4 @@ class Habits:
         if 0 < status < HTTPStatus.BAD_REQUEST or status in AUTH_FAILURES:
             # Only a 401 speaks of the credential itself.
             route = _ANY_ROUTE if status == HTTPStatus.UNAUTHORIZED else credential.route
-            put_bounded(self._unnamed_until, (credential.fingerprint, route), now + _RECHECK_S, _MAX_CREDENTIALS)
+            put_bounded(self._unnamed_until, (credential.sender, route), now + _RECHECK_S, _MAX_CREDENTIALS)

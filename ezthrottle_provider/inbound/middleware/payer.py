@@ -89,7 +89,8 @@ class Payer:
         if not kind:
             return None
         habits = runtime.auto_identify.habits
-        return habits.credential(kind, fingerprint, self._policy, runtime.gate.clock(), is_safe=self.is_safe)
+        now = runtime.gate.clock()
+        return habits.credential(kind, fingerprint, self.caller.account, self._policy, now, is_safe=self.is_safe)
 
     def _may_defer(self, shortage: Shortage, credential: Credential | None) -> bool:
         """Return whether a request without room may run, to let the app name its customer (rule 2)."""
