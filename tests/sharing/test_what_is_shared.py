@@ -37,7 +37,8 @@ LIMITS = (
     Limit("Quotas", 10, path="/work?login=ada", is_of_all_customers=True),
     Limit("`max_concurrent` of the app", 3, options=(("max_concurrent", 3),), is_of_all_customers=True),
     Limit("route pool", 3, path="/pooled", is_of_all_customers=True),
-    Limit("`max_streams`", 3, path="/stream"),
+    Limit("the app's `max_streams`", 3, path="/stream"),
+    Limit("a plan's `max_streams`", 3, tier="streaming", path="/stream"),
 )
 OPTIONS = {
     "resolve": f"{SITE}:customer_of",
@@ -50,6 +51,7 @@ OPTIONS = {
         "capped": {"max_concurrent": 3},
         "allpaced": {"shared_queue": True, "rps_total": RARE},
         "allcapped": {"shared_queue": True, "max_concurrent_total": 3},
+        "streaming": {"max_streams": 3},
         "counted": {"quota": "10/hour"},
         "exact": {"quota": "10/hour", "strategy": "moving-window"},
     },

@@ -18,6 +18,7 @@ TESTS = """
 import gc, os, pytest
 from flask import Flask, request
 from ezthrottle_provider import Customer, Provider, get_customer, set_customer
+from ezthrottle_provider.inbound.scope import ticket_of
 from ezthrottle_provider.testing import reset_ezthrottle
 from flask_ezthrottle import FairQueue
 
@@ -35,7 +36,7 @@ def create(**options):
     def view(path):
         if path == "login":
             set_customer(request, "acme")
-        return get_customer(request)
+        return ticket_of(request).customer if "queue" in path else get_customer(request)
 
     def get(path="/items", key="key"):
         with app.test_client().get(path, headers={"x-api-key": key}) as response:
@@ -63,7 +64,7 @@ def test_everything(run):
     provider.off()
 
 def test_learned_keys(run):
-    assert ["ip:127.0.0.1", "id:acme", "id:acme"] == [get_learned(), get_learned("/login"), get_learned()]
+    assert ["ip:127.0.0.1", "id:acme", "id:acme"] == [get_learned(path) for path in ("/queue", "/login", "/queue")]
 
 def test_dropped_provider(run):
     dropped = Provider(namespace=provider.config.namespace + "-dropped")

@@ -40,6 +40,7 @@ class Habits:
     def __init__(self) -> None:
         self._namings: OrderedDict[str, Naming] = OrderedDict()  # by path without ids, and by template
         self._accepted: OrderedDict[int, None] = OrderedDict()
+        self._checked: OrderedDict[tuple[str, str], None] = OrderedDict()  # the kinds that each route has accepted
         self._unnamed_until: OrderedDict[tuple[int | str, str], float] = OrderedDict()  # by sender or account
 
     def naming_of_path(self, policy: RoutePolicy) -> Naming | None:
@@ -60,7 +61,9 @@ class Habits:
 
     def expects(self, account: str, policy: RoutePolicy, now: float) -> bool:
         """Return whether a route is likely to name the account that a request's key had last time."""
-        return self.naming_of(policy) in ("call", "user", "late") and not self.is_unnamed(account, policy, now)
+        naming = self.naming_of(policy)
+        is_named = naming in ("call", "late") or (naming == "user" and account.startswith("user:"))
+        return is_named and not self.is_unnamed(account, policy, now)
 
     def is_unnamed(self, account: str, policy: RoutePolicy, now: float) -> bool:
         """Return whether a route has lately not named an account that was expected there."""
@@ -76,13 +79,15 @@ class Habits:
         sender = hash((fingerprint, address))
         has_failed = any(now < self._unnamed_until.get((sender, one), now) for one in (_ANY_ROUTE, route))
         naming = self.naming_of(policy)
-        is_checked = naming != "nobody" and (is_safe or naming != "sometimes")
+        # A route may find users by their sessions, and ignore tokens.
+        is_checked = naming != "nobody" if is_safe else naming != "sometimes" and (kind, route) in self._checked
         return Credential(
             kind, fingerprint, sender, route, is_safe, is_checked, fingerprint in self._accepted, has_failed
         )
 
     def record_accepted(self, credential: Credential) -> None:
         put_bounded(self._accepted, credential.fingerprint, None, _MAX_CREDENTIALS)
+        put_bounded(self._checked, (credential.kind, credential.route), None, _MAX_ROUTES)
 
     def record_failure(self, credential: Credential, status: int, now: float) -> None:
         """Record a response that has named nobody. Most errors may come before the app looks at the credential."""

@@ -97,7 +97,8 @@ class Payer:
         if not self._may_be_replaced():
             return False
         if self.caller.is_unnamed:
-            return credential is not None and may_try(credential, shortage)
+            has_customers = self._runtime.auto_identify.has_customers
+            return credential is not None and may_try(credential, shortage, has_customers=has_customers)
         # A wrong password names nobody, so each such request would be one more guess.
         if shortage.counts_failures:
             return False

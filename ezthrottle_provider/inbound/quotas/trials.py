@@ -45,12 +45,12 @@ class Trial(Struct):
     guess: Entry | None = None
 
 
-def may_try(credential: Credential, shortage: Shortage) -> bool:
+def may_try(credential: Credential, shortage: Shortage, *, has_customers: bool) -> bool:
     """A quota on failures is the app's own bound on guesses, so only a token that may be read gets past it."""
     if credential.has_failed or shortage.awaits_attempts:
         return False
     if shortage.counts_failures:
-        return credential.kind == "token" and (credential.is_checked or credential.is_safe)
+        return credential.kind == "token" and (credential.is_checked or (credential.is_safe and has_customers))
     return True
 
 

@@ -90,6 +90,9 @@ class Model:
         self._setup = setup
         self.used = Counter()
         self.outcomes = Counter()
+        self._served = set()  # keys and their paths
+        self._closed = set()
+        self._guesses = 0
 
     def send(self, request: Request) -> Outcome:
         outcome = self._decide(request)
@@ -103,11 +106,24 @@ class Model:
 
         account = "the address" if setup.identity == "address" else request.customer
         if self.used[account] >= setup.amount:
-            # The app may name a customer for the first key that it sees, however little the address has left.
-            is_first_key = not self.outcomes and setup.identity == "address" and not setup.is_on_a_route
-            return Outcome(has_run=is_first_key, status=429, remaining=0, has_retry_after=True)
+            has_run = setup.identity == "address" and not setup.failures_only and self._is_tried(request)
+            return Outcome(has_run=has_run, status=429, remaining=0, has_retry_after=True)
+
+        if request.status != FAILURE:
+            self._served.add((request.customer, request.path))
 
         if request.status == FAILURE or not setup.failures_only:
             self.used[account] += 1
         remaining = setup.amount - self.used[account]
         return Outcome(has_run=True, status=request.status, remaining=remaining, has_retry_after=False)
+
+    def _is_tried(self, request: Request) -> bool:
+        """The app may name a customer for a key, however little its address has left."""
+        is_known = (request.customer, request.path) in self._served
+        if is_known or request.path in self._closed or self._guesses == 5:
+            return False
+        if request.status == FAILURE:
+            self._guesses += 1
+        else:
+            self._closed.add(request.path)
+        return True
