@@ -69,6 +69,9 @@ def invoices(log):
     periods = {}
     tenths = defaultdict(list)  # of each period and unit: the tier and the price of each one that is overage, or None
     for day, customer, billing_day, tier, plan, status, units in log:
+        # Only a monthly quota notices the billing day of a request that is rejected.
+        if status == 429 and not plan.included:
+            continue
         chain = (customer, bool(plan.included))
         start, _, _ = periods[chain] = period_on(day, billing_day, periods.get(chain))
         if status == 429 or (status == 500 and plan.has_free_errors):

@@ -34,7 +34,8 @@ def test_a_few_weeks_are_billed_as_the_log_says(options):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(FIRST, LAST))
+# In the last history, a worker remembers the earlier billing day of a customer without a quota.
+@pytest.mark.parametrize("seed", sorted({*range(FIRST, LAST), 1076}))
 def test_random_months_are_billed_as_the_log_says(options, seed):
     months = months_of(seed, options)
     months.run(STEPS)
