@@ -98,9 +98,10 @@ class About:
     def open_gaps(self, further: Iterable[Gap] = ()) -> list[Gap]:
         asked = [gap for gap in (*self.gaps.values(), *further) if not (gap.is_doubt and gap.name in self.foreign)]
         gaps = sorted(asked, key=attrgetter("serial"))
-        latest: dict[str, Gap] = {}
+        latest: dict[tuple[str, bool], Gap] = {}
         for gap in (one for one in gaps if not self.has(one.name, one.serial)):
-            latest[gap.name] = gap.covering(latest.get(gap.name, gap))
+            key = (gap.name, gap.is_doubt)
+            latest[key] = gap.covering(latest.get(key, gap))
         return list(latest.values())
 
     def news_from(self, other: About, version: Version) -> Iterator[tuple[str, str]]:

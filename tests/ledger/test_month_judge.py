@@ -18,7 +18,7 @@ def judge(*arguments, env=None):
 
 
 # In the single histories, an app gives up its name and takes it again, or a disk fills after a move from Redis.
-@pytest.mark.parametrize("seeds", [("0", "11"), *((seed, seed) for seed in ("1048", "1165", "2001", "2005"))])
+@pytest.mark.parametrize("seeds", [("0", "11"), *((seed, seed) for seed in ("1048", "1165", "2001", "2005", "3029"))])
 def test_a_month_of_operations_is_billed_as_the_log_says_or_the_report_fails(seeds):
     code, output = judge(*seeds)
     assert 0 == code, output
