@@ -320,7 +320,7 @@ class Month:
             code, reported, err = self.report(log)
             assert code == 0, f"after it was accepted: {err}"
             log.accept(reported)
-        assert [] == log.wrong_quotas
+        assert [] == log.wrong_quotas, f"the quotas were wrong: {log.wrong_quotas}"
         self.reports += 1
 
     # -- what teams do
