@@ -15,7 +15,9 @@ from ezthrottle_provider import ConfigError, Customer, Provider, WSGIFairQueue, 
 from ezthrottle_provider.cli import main
 from ezthrottle_provider.cli.common.output import escape_cell
 from ezthrottle_provider.errors import IncompleteReportError
+from ezthrottle_provider.inbound.quotas.invoicing import Invoicing
 from ezthrottle_provider.instrumentation import QuotaNearlyUsed
+from ezthrottle_provider.ledger.usage import Segment, Terms
 from ezthrottle_provider.testing import FakeClock, RecordingHook
 from testsupport.helpers import until
 
@@ -331,3 +333,10 @@ def test_no_spreadsheet_finds_a_formula_in_a_cell(text, delimiter):
     cells = [cell for row in csv.reader(line.splitlines(keepends=True), delimiter=delimiter) for cell in row]
     assert [] == [cell for cell in cells if cell.lstrip(' "').startswith(tuple("=+-@"))]
     assert "a-b;c" == escape_cell("a-b;c")
+
+
+def test_two_stores_that_begin_in_one_second_do_not_count_the_first_twice():
+    terms = Terms("pro", is_monthly=True, spans=("1 month",), included=10, span="1 month", price="1")
+    later, earlier = (Segment(1_900_000_000, "requests", terms, 5, 0, before) for before in (5, 0))
+    [line] = Invoicing([], (), by_day=False).lines_of([later, earlier]).values()
+    assert (10, 0) == (line.used, line.over)
