@@ -1,11 +1,12 @@
 """A plan holds on a worker that knows neither a key's owner, nor its usage, nor what a route costs."""
 
 import asyncio
+import threading
 from collections import Counter
 from contextlib import ExitStack, closing
 
 import pytest
-from fastapi import APIRouter, Depends, FastAPI
+from fastapi import APIRouter, Depends, FastAPI, Request
 from starlette.authentication import AuthCredentials, AuthenticationBackend, SimpleUser
 from starlette.middleware.authentication import AuthenticationMiddleware
 
@@ -79,6 +80,35 @@ def test_requests_that_start_before_the_first_is_named_wait_in_set_customer():
     work = Work()
     assert [200] * 9 == statuses_of(naming_app(work), [request("acme") for _ in range(9)], gap_s=0, tiers=FREE)
     assert 2 == work.most
+
+
+async def test_more_first_requests_than_threads_wait_in_set_customer_and_leave_others_a_thread():
+    app = FastAPI()
+    provider = Provider(tiers=FREE, max_wait=60)
+    app.add_middleware(FairQueueMiddleware, provider=provider)
+    may_name = threading.Event()
+    may_end = threading.Event()
+    running = []
+
+    @app.get("/work")
+    def work(request: Request):
+        may_name.wait(30)
+        set_customer(request, named_by(request.scope))
+        running.append(request)
+        may_end.wait(30)
+
+    app.get("/other")(lambda: None)
+    with closing(provider):
+        wave = [request("acme").start(app) for _ in range(60)]
+        await soon(lambda: 60 == provider.runtime.gate.scheduler.pools["default"].in_flight)
+        may_name.set()
+        try:
+            await soon(lambda: 58 == len(provider.runtime.queueing.held_by_named))
+            assert 200 == (await request("globex", "/other").through(app)).status
+            assert 2 == len(running)
+        finally:
+            may_end.set()
+        assert [200] * 60 == [exchange.status for exchange in await asyncio.gather(*wave)]
 
 
 def test_resolve_is_exact():
