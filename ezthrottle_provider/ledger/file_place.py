@@ -24,7 +24,19 @@ class Identity(NamedTuple):
 
 
 def identity_of(path: Path) -> Identity:
-    return Identity(_inode(str(path)), _inode(f"{os.path.realpath(path)}-wal"))
+    return Identity(_inode(str(path)), _inode(_log_of(path)))
+
+
+class Watch:
+    """Tells whether a file and its log are still the ones that they were, with two system calls."""
+
+    def __init__(self, path: Path) -> None:
+        self._file = str(path)
+        self._log = _log_of(path)
+        self.identity = Identity(_inode(self._file), _inode(self._log))
+
+    def is_unchanged(self) -> bool:
+        return (_inode(self._file), _inode(self._log)) == self.identity
 
 
 def create_file(path: Path) -> None:
@@ -66,6 +78,10 @@ def lock_folder(folder: Path) -> Iterator[None]:
     finally:
         if descriptor is not None:
             os.close(descriptor)
+
+
+def _log_of(path: Path) -> str:
+    return f"{os.path.realpath(path)}-wal"
 
 
 def _inode(path: str) -> int:

@@ -27,7 +27,7 @@ from .gaps import FAILURES, OutOfReachError, copy_name, doubts, find_gaps, lasti
 from .importing import add_counts, add_store
 from .keeper import Keeper
 from .memory import UNNAMED, Memory, Recalled, Use
-from .steps import Store
+from .store import Store
 
 _PAUSE_S: Final = 1.0
 _WATCH_FOR_S: Final = 120.0  # after another store has last changed

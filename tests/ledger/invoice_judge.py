@@ -113,7 +113,7 @@ class Worker:
         self.post("/plain", Customer("warm"), 0, 200)
         self.ledger = self.provider.runtime.accounting.quotas.ledger
         self.ledger.flush()
-        self.store = self.ledger.store.send = Faulty(self.ledger.store.send)
+        self.store = Faulty(self.ledger.store)
 
     def _app(self, environ, start_response):
         customer, amount, status = environ["test.arguments"]

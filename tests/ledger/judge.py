@@ -78,11 +78,22 @@ class Model:
 
 
 class Faulty:
-    """Wraps the ``send`` of a store."""
+    """Wraps the ``send`` and the ``send_short`` of a store."""
 
-    def __init__(self, send):
-        self._send = send
+    def __init__(self, store):
+        self._send = store.send
+        self._send_short = store.send_short
         self.fault = ""
+        store.send = self
+        store.send_short = self._short
+
+    def _short(self, *arguments):
+        sent = None if self.fault == "down" else self._send_short(*arguments)
+        if self.fault == "lost reply" and sent is not None:
+            self.fault = "down"
+            run_blocking(_wait_for(sent.reply))
+            sent.reply.line = None
+        return sent
 
     def __call__(self, *arguments):
         if self.fault == "down":
@@ -91,7 +102,7 @@ class Faulty:
         if self.fault == "lost reply":
             self.fault = "down"
             # Redis applies the step, and the worker never learns of that.
-            run_blocking(_wait_for(sent._reply))
+            run_blocking(_wait_for(sent.reply))
             raise StoreError("the reply is lost")
         return sent
 
@@ -112,7 +123,7 @@ class Worker:
             self.get(path, Customer("warm", tier="warm"), 1)
         self.ledger = self.provider.runtime.accounting.quotas.ledger
         self.ledger.flush()
-        self.store = self.ledger.store.send = Faulty(self.ledger.store.send)
+        self.store = Faulty(self.ledger.store)
 
     def _app(self, environ, start_response):
         customer, amount = environ["test.arguments"]

@@ -206,8 +206,11 @@ def test_only_a_request_that_may_be_served_under_a_quota_asks_redis(
 ):
     worker = workers(quota, redis_url=own_server.url, usage_db=str(tmp_path / "usage.db"))
     worker.get()
-    store, steps = worker.provider.runtime.accounting.quotas.ledger.store, []
-    monkeypatch.setattr(store, "send", lambda *arguments, send=store.send: steps.append(1) or send(*arguments))
+    ledger = worker.provider.runtime.accounting.quotas.ledger
+    ledger.flush()
+    pipeline = ledger.store._pipeline
+    steps = []
+    monkeypatch.setattr(pipeline, "send", lambda *arguments, send=pipeline.send: steps.append(1) or send(*arguments))
 
     worker.get(200)
     assert len(steps) == 200 if most is None else len(steps) <= most

@@ -61,9 +61,9 @@ class Habits:
 
     def expects(self, account: str, policy: RoutePolicy, now: float) -> bool:
         """Return whether a route is likely to name the account that a request's key had last time."""
-        naming = self.naming_of(policy)
+        naming = self._namings.get(policy.masked_path) or self.naming_of(policy)
         is_named = naming in ("call", "late") or (naming == "user" and account.startswith("user:"))
-        return is_named and not self.is_unnamed(account, policy, now)
+        return is_named and not (self._unnamed_until and self.is_unnamed(account, policy, now))
 
     def is_unnamed(self, account: str, policy: RoutePolicy, now: float) -> bool:
         """Return whether a route has lately not named an account that was expected there."""

@@ -16,7 +16,7 @@ from ezthrottle_provider.inbound.quotas.shortage import Shortage
 from ezthrottle_provider.inbound.routes import RoutePolicy
 from ezthrottle_provider.inbound.runtime import Runtime
 from ezthrottle_provider.inbound.scope import Scope
-from ezthrottle_provider.scheduling import Caller
+from ezthrottle_provider.scheduling import Caller, Ticket
 lazy from ezthrottle_provider.inbound.quotas.trials import may_try
 
 SAFE_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS"})  # RFC 9110, section 9.2.1
@@ -25,19 +25,16 @@ SAFE_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS"})  # RFC 9110, section
 class Payer:
     """The part of a ``Meter`` that knows whom the request has named so far. It charges nothing."""
 
-    __slots__ = (
-        "_is_named", "_is_over", "_is_responding", "_policy", "_reported", "_runtime", "_scope", "caller", "queued_as",
-    )  # fmt: skip
-
     _runtime: Runtime
     _scope: Scope
     _policy: RoutePolicy
+    ticket: Ticket | None = None  # set once the request has its slot
     queued_as: Caller
     caller: Caller  # who pays, as far as is known
-    _reported: Any  # what the app or the framework has last named
-    _is_named: bool  # by the app, whose customer wins over a framework's user
-    _is_responding: bool  # no further name can come in time
-    _is_over: bool  # its charges can still move, but that rejects no HTTP request
+    _reported: Any = None  # what the app or the framework has last named
+    _is_named = False  # by the app, whose customer wins over a framework's user
+    _is_responding = False  # no further name can come in time
+    _is_over = False  # its charges can still move, but that rejects no HTTP request
 
     @property
     def is_safe(self) -> bool:
@@ -70,7 +67,7 @@ class Payer:
         self._reported = reported
         if is_named:
             self._is_named = True
-        caller = self._runtime.auto_identify.caller_of(reported, self.queued_as, self._scope)
+        caller = self._runtime.auto_identify.caller_of(reported, self.queued_as, self._scope, self.ticket)
         if caller.quota:
             self._runtime.accounting.enable_quotas()
         return caller

@@ -29,3 +29,13 @@ local function find_kept(kept, keys)
   return lend, keep
 end
 
+-- Lends the keys of a script that adds to them. Returns `keep`, if that is needed.
+local function lend_kept(kept, keys)
+  local lend, keep = find_kept(kept, keys)
+  if not lend then return end
+  -- A full Redis refuses a script only if its first write needs memory.
+  redis.call('ZADD', kept, 'inf', '')
+  lend()
+  return keep
+end
+

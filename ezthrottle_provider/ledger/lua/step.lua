@@ -5,6 +5,7 @@ read_sliding, each of which takes KEYS and ARGV. It also prepends kept.lua, limi
 
 KEYS    with one hash tag
     1 receipts  hash  number of a step -> 1 if it is applied, 0 if it must not be
+                      0 -> 0, so that the key keeps its expiry for short_step.lua
     2 months    set   the months that have usage
     then three for each entry:
       counter   a fixed window: string, all whole units so far. It only grows, and expires with its window
@@ -281,12 +282,7 @@ local function expiring_keys()
   return keys
 end
 
-local lend, keep = find_kept(KEYS[#KEYS], expiring_keys())
-if lend then
-  -- A full Redis refuses a script only if its first write needs memory.
-  redis.call('ZADD', KEYS[#KEYS], 'inf', '')
-  lend()
-end
+local keep = lend_kept(KEYS[#KEYS], expiring_keys())
 
 local function answer(status)
   if #answered > 0 then redis.call('HDEL', KEYS[1], unpack(answered)) end
@@ -329,7 +325,7 @@ end
 -- Apply. The receipt comes first: a full Redis refuses only the first write of a script.
 
 if number > 0 and (sign ~= 0 or mode == 'undo') then
-  redis.call('HSET', KEYS[1], number, mode == 'undo' and 0 or 1)
+  redis.call('HSET', KEYS[1], number, mode == 'undo' and 0 or 1, 0, 0)
   redis.call('EXPIRE', KEYS[1], RECEIPTS_KEPT_S)
 end
 

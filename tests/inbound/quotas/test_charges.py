@@ -87,7 +87,7 @@ def test_a_charge_that_has_failed_counts_once_when_it_is_repeated(start, options
     first.charge(ACME, {"tokens": 1})
     ledger = first.runtime.accounting.quotas.ledger
     ledger.read_plan = lambda account: None
-    store = ledger.store.send = Faulty(ledger.store.send)
+    store = Faulty(ledger.store)
     store.fault = "lost reply" if "redis_url" in options else "down"
     with pytest.raises(ConnectionError):
         first.charge(ACME, {"tokens": 10}, idempotent_key=key)
