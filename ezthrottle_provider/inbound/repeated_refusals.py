@@ -4,10 +4,10 @@ A refusal is repeated only after many like it, so a test that uses up a quota an
 repeated for half a second. Then a request takes the usual way again, on which an upgrade or a refund shows.
 """
 
-import time
 from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import replace
+from time import monotonic
 from typing import Final
 
 from msgspec import Struct
@@ -29,7 +29,7 @@ PER_REQUEST_HEADERS: Final = frozenset(
     x-datadog-parent-id x-datadog-tags x-datadog-trace-id x-queue-start x-request-id x-request-start x-timer x-varnish
     """.split()
 )
-FLOOD: Final = 20  # rejections, each within a second of the last
+FLOOD: Final = 20  # rejections without a quiet second between them
 _QUIET_S: Final = 1.0
 _REPEATED_FOR_S: Final = 0.5
 _EVENT_KEPT_S: Final = 0.002  # a new event would cost as much as the rest of a repeat
@@ -69,7 +69,7 @@ class RepeatedRefusals:
         is_quiet = last is None or now - last.rejected_at > _REPEATED_FOR_S + _QUIET_S
         flood = _Flood(1 if last is None or is_quiet else last.rejections + 1, now)
         if flood.rejections >= FLOOD:
-            flood.real_at = time.monotonic()
+            flood.real_at = monotonic()
             flood.policies = self._current.policies
             flood.answer = answer()
             put_bounded(self.flooders, caller, is_presumed, _MAX_FLOODS)
@@ -80,7 +80,7 @@ class RepeatedRefusals:
         flood = self._floods.get(_fingerprint(caller, policy, scope, is_presumed=self.flooders.get(caller, True)))
         if flood is None or flood.answer is None:
             return None
-        age_s = max(now - flood.rejected_at, time.monotonic() - flood.real_at)
+        age_s = max(now - flood.rejected_at, monotonic() - flood.real_at)
         if age_s > _REPEATED_FOR_S or flood.policies is not self._current.policies:
             self.flooders.pop(caller, None)
             return None

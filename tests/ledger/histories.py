@@ -1,8 +1,13 @@
-"""What the judges of the ledger share: their seeds and their fixtures."""
+"""What the judges of the ledger share: their seeds and their fixtures.
+
+With ``LEDGER_ANEW=1``, nothing is prepared, and each request decides anew.
+"""
 
 import os
 
 import pytest
+
+from ezthrottle_provider.inbound.quotas.preparation import Preparation
 
 FIRST, LAST = map(int, os.environ.get("LEDGER_SEEDS", "0-12").split("-"))
 
@@ -13,7 +18,9 @@ def _one_calendar(monkeypatch):
 
 
 @pytest.fixture(params=["file", "Redis"])
-def options(request, tmp_path):
+def options(request, tmp_path, monkeypatch):
+    if os.environ.get("LEDGER_ANEW"):
+        monkeypatch.setattr(Preparation, "find", Preparation._prepare)
     options = {"usage_db": str(tmp_path / "usage.db"), "secret": "s" * 32}
     if request.param == "file":
         return options

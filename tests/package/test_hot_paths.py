@@ -30,6 +30,7 @@ PACKAGE = str(Path(ezthrottle_provider.__file__).parent)
 TIMES = 200
 TOLERANCE = 1.15
 QUOTA = {"tiers": {"default": {"quota": "1000000/day"}}}
+PLAN = {"tiers": {"default": {"quota": "1000000/day", "rps": 100_000, "max_concurrent": 9}}}
 
 
 @contextmanager
@@ -88,7 +89,13 @@ async def calls_of_request(app, clients=1, status=200):
 
 
 @pytest.mark.parametrize(
-    ("options", "budget"), [({}, 28), ({"names_customer": True}, 33), ({"names_customer": True, **QUOTA}, 98)]
+    ("options", "budget"),
+    [
+        ({}, 28),
+        ({"names_customer": True}, 33),
+        ({"names_customer": True, **QUOTA}, 72),
+        ({"names_customer": True, **PLAN}, 96),
+    ],
 )
 async def test_unqueued_asgi_request_stays_within_its_call_budget(options, budget):
     assert await calls_of_request(asgi_app(**options)) <= TOLERANCE * budget
@@ -143,6 +150,12 @@ async def test_rejected_request_stays_within_its_call_budget():
     assert calls <= TOLERANCE * 70
 
 
+async def test_request_of_a_flood_over_its_quota_stays_within_its_call_budget(monkeypatch):
+    monkeypatch.setattr("ezthrottle_provider.inbound.repeated_refusals._REPEATED_FOR_S", 60.0)
+    app = asgi_app(names_customer=True, tiers={"default": {"quota": "0/day"}})
+    assert await calls_of_request(app, status=429) <= TOLERANCE * 36
+
+
 @pytest.mark.slow
 def test_request_of_a_customer_from_the_long_tail_stays_within_its_call_budget(own_server):
     """A thousand customers, a quota, ``set_customer`` and Redis. Ticks and samples count too, but syncs do not."""
@@ -174,7 +187,7 @@ def test_request_of_a_customer_from_the_long_tail_stays_within_its_call_budget(o
     provider = Provider(clock=clock, tiers={"default": {"quota": "1200/minute"}}, **options)
     with closing(provider):
         queue = ASGIFairQueue(app, provider=provider)
-        assert 50 < asyncio.run(count()) <= TOLERANCE * 243
+        assert 50 < asyncio.run(count()) <= TOLERANCE * 180
 
 
 @pytest.mark.slow

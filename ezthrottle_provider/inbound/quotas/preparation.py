@@ -24,8 +24,8 @@ from .tariffs import Tariff
 from .windows import Windows, pins_of
 
 # Each takes about 2 kB. Anybody can invent addresses, so these have a table of their own.
-MAX_OF_CUSTOMERS = 5_000
-MAX_OF_ADDRESSES = 1_000
+_MAX_OF_CUSTOMERS: Final = 5_000
+_MAX_OF_ADDRESSES: Final = 1_000
 _DAY_S: Final = 86_400
 
 type _Table = OrderedDict[tuple[object, ...], PreparedCharges]
@@ -49,7 +49,7 @@ class Preparation:
         prepared = table.get(key)
         if prepared is None or not prepared.starts <= now < prepared.ends:
             prepared = self._prepare(caller, route, now)
-            put_bounded(table, key, prepared, MAX_OF_ADDRESSES if caller.is_unnamed else MAX_OF_CUSTOMERS)
+            put_bounded(table, key, prepared, _MAX_OF_ADDRESSES if caller.is_unnamed else _MAX_OF_CUSTOMERS)
         return prepared
 
     def _prepare(self, caller: Caller, route: RouteQuota | None, now: float) -> PreparedCharges:
