@@ -12,7 +12,7 @@ import psutil
 
 from loadtests.harness.commands import running
 from testsupport.helpers import ROOT, unused_port
-from testsupport.redis_servers import RedisServer, redis_server
+from testsupport.redis_servers import Proxy, RedisServer, redis_server
 
 from . import packages
 
@@ -84,7 +84,7 @@ def setups_of(framework: Framework) -> list[Setup]:
 
 
 @contextmanager
-def serving(setup: Setup, *, quota: str, statements: int = 0) -> Iterator[Server]:
+def serving(setup: Setup, *, quota: str, statements: int = 0, redis_latency_s: float = 0.0) -> Iterator[Server]:
     """Run a setup with a quota for each customer. Its handler runs this many ``statements``."""
     with TemporaryDirectory() as folder, ExitStack() as stack:
         variables = {"APP_LIMITER": setup.limiter, "APP_QUOTA": quota, "APP_REDIS_URL": ""}
@@ -93,6 +93,9 @@ def serving(setup: Setup, *, quota: str, statements: int = 0) -> Iterator[Server
         if setup.store == "Redis":
             redis = stack.enter_context(redis_server(own=True))
             variables["APP_REDIS_URL"] = redis.url
+            if redis_latency_s:
+                proxy = stack.enter_context(Proxy(*redis.address, latency_s=redis_latency_s))
+                variables["APP_REDIS_URL"] = "redis://{}:{}".format(*proxy.address)
             variables["PYTHONPATH"] = f"{ROOT}{os.pathsep}{packages.for_servers()}"
 
         port = unused_port()
