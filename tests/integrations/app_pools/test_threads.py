@@ -45,6 +45,9 @@ class Site:
         async def later(tasks: BackgroundTasks):
             tasks.add_task(self.block)
 
+        limited = [Depends(session, max_concurrency=8)]
+        api.get("/limited", dependencies=limited)(lambda: None)
+        api.get("/limited/hold", dependencies=limited)(self.block)
         api.get("/hold")(self.block)
         api.get("/items")(lambda: None)
         api.get("/healthz")(lambda: None)
@@ -94,6 +97,17 @@ async def test_control_without_fair_pools_it_takes_all():
     async with running_site(fair_pools=False) as site:
         site.start("/hold", b"heavy", 30)
         await soon(lambda: len(site.blocked) == THREADS)
+
+
+@pytest.mark.parametrize(("fair_pools", "held"), [(True, 6), (False, 8)])
+async def test_customers_take_turns_at_the_max_concurrency_of_a_dependency(fair_pools, held):
+    async with running_site(threads=DEFAULT_THREADS, fair_pools=fair_pools) as site:
+        site.start("/limited/hold", b"heavy", 30)
+        await soon(lambda: len(site.blocked) == held)
+        if fair_pools:
+            assert 200 == await site.get("/limited", b"quiet")
+            [pool] = (pool for pool in site.app.provider.snapshot().app_pools if "max_concurrency" in pool.name)
+            assert (8, 6) == (pool.size, pool.in_use)
 
 
 async def test_a_probe_gets_a_spare_thread_while_a_lone_customer_has_all():
