@@ -13,6 +13,7 @@ from gunicorn_ezthrottle.channel import Channel
 from gunicorn_ezthrottle.dispatcher.fair_queue import Capacity, slots_of_server
 from gunicorn_ezthrottle.dispatcher.heads import HeadParser
 from gunicorn_ezthrottle.dispatcher.lines import Lines
+from gunicorn_ezthrottle.worker import _is_asgi
 
 pytestmark = pytest.mark.unit
 
@@ -116,3 +117,11 @@ def test_a_line_saves_up_no_time_while_it_is_empty():
 )
 def test_max_concurrent_stays_a_limit_for_each_worker(setting, workers, places, slots):
     assert slots == slots_of_server(setting, Capacity(workers, places, 100))
+
+
+def test_an_app_may_have_annotations_that_only_a_type_checker_imports():
+    def wsgi(environ: WSGIEnvironment, start_response): ...  # noqa: F821
+
+    def asgi(scope: Scope, receive, send): ...  # noqa: F821
+
+    assert (False, True) == (_is_asgi(wsgi), _is_asgi(asgi))
