@@ -67,12 +67,21 @@ def test_dry_run_passes_the_strict_check(setting, code):
 
 @pytest.mark.parametrize(
     ("name", "count"),
-    [("tier:fre", 1), ("tier:free", 0), ("ip:192.0.2.0/24", 1), ("192.0.2.7", 1), ("ip:192.0.2.7", 0)],
+    [
+        *[("tier:fre", 1), ("tier:free", 0), ("ip:192.0.2.0/24", 1), ("192.0.2.7", 1), ("ip:192.0.2.7", 0)],
+        *[("ip:198.51.100.0/24", 0), ("ip:198.51.100.7", 1)],
+    ],
 )
 def test_pause_of_a_name_that_matches_nobody_is_reported(name, count, caplog):
-    with closing(Provider(tiers={"free": {"shared_queue": True}})) as provider:
+    with closing(Provider(tiers={"free": {"shared_queue": True}}, customers={"ip:198.51.100.0/24": {}})) as provider:
         provider.pause(name)
     assert count == logged(caplog).count("W036")
+
+
+@pytest.mark.parametrize(("name", "code"), [("198.51.100.0/24", 0), ("2001:db8::1", 0), ("198.51.100.*", 1)])
+def test_the_strict_check_refuses_an_address_that_is_none(name, code):
+    Path("ezthrottle.toml").write_text(f'[inbound.customers."ip:{name}"]\nexempt = true\n')
+    assert code == CliRunner().invoke(check, ["--strict", "--no-import"]).exit_code
 
 
 @pytest.mark.parametrize("tier", [{}, {"shared_queue": True, "quota": "9/year"}])

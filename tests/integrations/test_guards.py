@@ -288,6 +288,59 @@ def test_only_probes_escape_the_limits_of_anonymous_callers(start, path, request
     assert passed == statuses(start(App(Way(ANONYMOUS, path=path))), **request_).count(200)
 
 
+OFFICE = {"tiers": {"office": {"quota": "3/year"}, "unverified": {"quota": "1/year"}}}
+
+
+@pytest.mark.parametrize(
+    ("customers", "passed"),
+    [
+        ({"ip:127.0.0.1": {"tier": "office"}}, 3),
+        ({"ip:127.0.0.0/24": {"tier": "office"}}, 3),
+        ({"ip:127.0.0.0/8": {"tier": "office"}, "ip:127.0.0.0/24": {"quota": "2/year"}}, 2),
+        ({"ip:127.0.0.0/24": {"weight": 2}}, 1),
+        ({"ip:127.0.1.0/24": {"tier": "office"}}, 1),
+    ],
+)
+def test_an_address_has_the_plan_of_its_smallest_listed_network(start, customers, passed):
+    assert passed == statuses(start(App(Way(OFFICE | {"customers": customers})))).count(200)
+
+
+@pytest.mark.parametrize(
+    ("config", "passed"),
+    [
+        ({"customers": {"ip:127.0.0.0/24": {"exempt": True}}}, REQUESTS),
+        ({"customers": {"ip:127.0.0.0/24": {"tier": "office"}}}, REQUESTS),
+        ({"customers": {"ip:127.0.0.0/24": {"exempt": True, "quota": "3/year"}}}, 3),
+        ({"customers": {"ip:127.0.1.0/24": {"exempt": True}}}, 1),
+    ],
+)
+def test_an_exempt_network_is_free_of_the_limits_of_tiers_routes_and_views(start, config, passed):
+    tiers = {"tiers": ANONYMOUS["tiers"] | {"office": {"exempt": True}}}
+    app = App(Way(ANONYMOUS | tiers | config, policy={"quota": "1/year"}))
+    assert passed == statuses(start(app)).count(200)
+
+
+@pytest.mark.parametrize(
+    ("config", "plan"),
+    [({"customers": {"acme": {"exempt": True}}}, {}), ({}, {"tier": "partner"})],
+    ids=["entry", "tier"],
+)
+def test_an_exempt_customer_is_free_of_them_too(start, config, plan):
+    tiers = {"tiers": {"default": {"quota": "2/year", **RATE}, "partner": {"exempt": True}}}
+    app = App(Way(tiers | routes(WIDE | {"quota": "2/year"}) | config, policy={"quota": "1/year"}, plan=plan))
+    assert [200] * REQUESTS == statuses(start(app), headers=KEY)
+
+
+def test_a_customer_in_an_exempt_network_keeps_its_plan(start):
+    app = App(Way(tier(quota="2/year") | {"customers": {"ip:127.0.0.0/24": {"exempt": True}}}))
+    assert [200, 200, 429, 429] == statuses(start(app), headers=KEY)
+
+
+def test_the_guard_of_an_account_holds_against_an_exempt_network(start):
+    app = App(Way({"customers": {"ip:127.0.0.0/24": {"exempt": True}}}, call=BY_KEY))
+    assert [200, 200, 429, 429] == statuses(start(app))
+
+
 @pytest.mark.parametrize(
     ("caching", "has_ours"), [("public, max-age=9", False), ("s-maxage=9", False), ("private, max-age=9", True)]
 )

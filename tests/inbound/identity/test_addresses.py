@@ -29,6 +29,24 @@ def test_control_the_same_header_from_a_trusted_proxy_is_used():
     assert "198.51.100.1" == client_address("198.51.100.1")
 
 
+@pytest.mark.parametrize(
+    ("peer", "expected"),
+    [
+        ("198.51.100.7", "198.51.100.7"),
+        ("198.51.100.8", "198.51.100.0/24"),
+        ("::ffff:198.51.100.8", "198.51.100.0/24"),
+        ("198.51.101.8", "198.51.101.8"),
+        ("2001:db8:0:1::9", "2001:DB8:0:1::/64"),
+        ("2001:db8:0:2::9", "2001:db8::/48"),
+    ],
+)
+def test_an_address_counts_for_the_smallest_listed_network(peer, expected):
+    client = ClientAddress((), "x-forwarded-for")
+    client.address(peer, [])
+    client.list_networks(["acme", "ip:198.51.100.0/24", "ip:198.51.100.7", "ip:2001:DB8:0:1::/64", "ip:local"])
+    assert expected == client.address(peer, [])
+
+
 def test_client_is_the_rightmost_untrusted_hop():
     assert "198.51.100.1" == client_address("6.6.6.6, 198.51.100.1, 10.2.2.2, 10.3.3.3")
 
