@@ -3,10 +3,12 @@
 import asyncio
 import threading
 import time
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from contextvars import Context
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 
 import flask
@@ -44,6 +46,7 @@ class Way:
     path: str = "/api/login"
     status: int = 200
     at_once: bool = False
+    reach: Callable = lambda view: view  # what a URL of Django or Flask names, given the view with its policy
 
 
 def tier(**limits):
@@ -52,6 +55,14 @@ def tier(**limits):
 
 def routes(*entries):
     return {"routes": list(entries)}
+
+
+def plainly_decorated(view):
+    return lambda *arguments: view(*arguments)
+
+
+def called_twice(view):
+    return lambda *arguments: view(*arguments) and view(*arguments)
 
 
 RATE = {"rps": 0.001, "burst": 2}
@@ -79,6 +90,18 @@ WAYS = {
     "a view's concurrency beside a plan": Way(
         tier(rps=0.001, burst=REQUESTS, max_concurrent=REQUESTS), policy={"max_concurrent": 2}, at_once=True
     ),
+    "a view's quota below a plain decorator": Way(policy={"quota": "2/year"}, reach=plainly_decorated),
+    "a view's quota behind partial": Way(policy={"quota": "2/year"}, reach=partial),
+    "a called view's quota beside a plan and a route": Way(
+        tier(quota="9/year") | routes(WIDE | {"quota": "9/year"}), policy={"quota": "2/year"}, reach=called_twice
+    ),
+    "a called view's quota on failures": Way(
+        policy={"quota": "2/year", "quota_statuses": [401]}, status=401, reach=plainly_decorated
+    ),
+    "a called view's quota without a slot": Way(
+        routes(WIDE | {"hold": "none"}), policy={"quota": "2/year"}, reach=plainly_decorated
+    ),
+    "a called view's concurrency": Way(policy={"max_concurrent": 2}, at_once=True, reach=plainly_decorated),
     "a view's quota on an exempt path": Way({"exempt": ["/api/*"]}, policy={"quota": "2/year"}),
     "a Customer's quota": Way(plan={"quota": "2/year"}),
     "a Customer's rate": Way(plan=RATE),
@@ -151,7 +174,7 @@ def flask_app(app, place, stack):
     provider = stack.enter_context(closing(Provider(**app.options)))
     FairQueue(site, provider=provider)
     site.url_value_preprocessor(lambda *_: app.middleware(flask.request))
-    site.add_url_rule(app.way.path, "view", FairQueue.policy(**app.way.policy)(view), methods=METHODS)
+    site.add_url_rule(app.way.path, "view", app.way.reach(FairQueue.policy(**app.way.policy)(view)), methods=METHODS)
     return site if place == "own" else WSGIFairQueue(site, provider=provider)
 
 
@@ -165,7 +188,11 @@ def django_app(app, place, stack, handler=WSGIHandler, queue=WSGIFairQueue):
         return HttpResponse(status=app.view(request), headers=app.headers)
 
     middleware = [f"{__name__}.django_middleware"] * app.way.in_middleware + [FAIR_QUEUE]
-    settings = {"ROOT_URLCONF": (route(app.way.path[1:], view),), "MIDDLEWARE": middleware, "EZTHROTTLE": app.options}
+    settings = {
+        "ROOT_URLCONF": (route(app.way.path[1:], app.way.reach(view)),),
+        "MIDDLEWARE": middleware,
+        "EZTHROTTLE": app.options,
+    }
     stack.enter_context(override_settings(**settings, DEBUG_PROPAGATE_EXCEPTIONS=True))
     return handler() if place == "own" else queue(handler(), provider=django_ezthrottle.conf.provider())
 
