@@ -1,13 +1,12 @@
 """What is prepared only saves time: workers that use it answer, count and bill like those that decide anew."""
 
 import random
-import re
 from collections import Counter
 from contextlib import ExitStack, closing
 
 import pytest
 
-from ezthrottle_provider import Customer, Provider, WSGIFairQueue, set_customer
+from ezthrottle_provider import Customer, Provider
 from ezthrottle_provider.inbound.quotas.preparation import Preparation
 from ezthrottle_provider.instrumentation import QuotaNearlyUsed
 from ezthrottle_provider.ledger.file_store import FileStore
@@ -17,6 +16,7 @@ from ezthrottle_provider.testing import FakeClock, RecordingHook
 
 from .histories import FIRST, LAST, _one_calendar, options
 from .judge import START
+from .named_requests import get
 
 __all__ = ["_one_calendar", "options"]
 
@@ -28,26 +28,6 @@ TIERS = {
     "pro": {"quota": "20/month", "overage": "allow", "overage_price": 0.01, "quota_alerts": [50, 100]},
 }
 ROUTES = [{"path": "/search", "quota": "9/day"}]
-
-
-def app(environ, start_response):
-    set_customer(environ, environ["test.customer"])
-    start_response("500 Failed" if environ["PATH_INFO"] == "/fail" else "200 OK", [])
-    return [b""]
-
-
-def get(provider, customer, path="/"):
-    """Return the status, and the remainders and the policies that the response states."""
-    started = []
-    environ = {"REQUEST_METHOD": "GET", "PATH_INFO": path, "REMOTE_ADDR": "192.0.2.1"}
-    environ |= {"HTTP_X_API_KEY": customer.id, "test.customer": customer}
-    body = WSGIFairQueue(app, provider=provider)(environ, lambda *arguments: started.append(arguments))
-    getattr(body, "close", lambda: None)()
-    status, headers = started[-1]
-    headers = dict(headers)
-    # Free slots are stated only until a worker hears of the other.
-    remainders = re.findall(r'"(?!concurrency)([^",;]+)";r=(\d+)', headers.get("ratelimit", ""))
-    return int(status[:3]), remainders, headers.get("ratelimit-policy")
 
 
 def history(seed, options):

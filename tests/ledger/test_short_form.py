@@ -11,7 +11,7 @@ from testsupport.helpers import soon
 from testsupport.inbound.asgi_calls import Exchange, hello
 from testsupport.redis_servers import Proxy
 
-from .test_prepared import get
+from .named_requests import get
 
 pytestmark = pytest.mark.usefixtures("patient_sync")
 
