@@ -32,6 +32,7 @@ the ``hidden`` rows alone take about five hours on two cores.
 ``verdicts.json`` has the last release's verdict on each seed, and ``--record`` writes it anew. A row also fails if it
 has lost more seeds since than it has won, by more than the noise, which is twice the root of their sum. A new rule
 must win by more than that. ``--against COMMIT`` judges another commit, and compares with that instead.
+With ``--pauses``, the workers stop now and then; the stored verdicts are those without.
 
     python -m loadtests.bench_auto_limit_simulated [--seeds 200] [--rows day fleet/ample] [--against HEAD~1]
 """
@@ -47,7 +48,7 @@ from loadtests.harness.reports import ANY_NOISE, Report
 from loadtests.harness.results import current_commit
 from loadtests.harness.runner import run
 from loadtests.harness.verdicts import Verdicts, read_verdicts, write_verdicts
-from testsupport import days
+from testsupport import days, pauses
 from testsupport.judge import DAYS, ROWS, Judgement, judge_row, judge_row_at, lost_and_won
 from testsupport.simulation.random_scenarios import FIRST_UNSEEN, judge
 
@@ -109,6 +110,7 @@ class Plan:
     rows: tuple[str, ...] = field(default=_FAMILIES, metadata={"choices": [*_FAMILIES, *ROWS], "metavar": "ROW"})
     against: str = field(default="", metadata={"help": "a commit to compare with, with nothing set"})
     record: bool = field(default=False, metadata={"help": "replace all stored verdicts by this run's"})
+    pauses: str = field(default="", metadata={"choices": ["", *pauses.KINDS], "help": "let the workers pause"})
     reserve: str = field(default="on", metadata={"choices": ["on", "off"], "help": "the rules for long requests"})
 
 
@@ -126,7 +128,7 @@ def measure(plan: Plan) -> Report:
     rows = [row for row in ROWS if row in plan.rows or row.split("/")[0] in plan.rows]
     found = {}
     for number, row in enumerate(rows, start=1):
-        found[row] = judge_row(row, seeds, reserve=plan.reserve == "on")
+        found[row] = judge_row(row, seeds, pauses=plan.pauses, reserve=plan.reserve == "on")
         failures = sum(one.is_right is False for one in found[row])
         print(f"==> [{number}/{len(rows)}] {row}: {failures} of {len(seeds)} seeds fail", flush=True)
 
@@ -146,7 +148,7 @@ def measure(plan: Plan) -> Report:
             report.goal_at_least(name, 1.0 - len(failed) / len(judged), _KINDS[kind].goal)
 
     if plan.against:
-        compare(report, plan.against, {row: judge_row_at(plan.against, row, seeds) for row in rows}, found)
+        compare(report, plan.against, {row: judge_row_at(plan.against, row, seeds, plan.pauses) for row in rows}, found)
     elif plan.reserve == "on":
         compare(report, *read_verdicts(), found)
     if plan.record:

@@ -192,9 +192,10 @@ def _draw_own_calls(random, sizes):
     return actions
 
 
-def judge_day(name, seed, *, has_middleware=True, is_hidden=False, layout=None, **options) -> DayResult:
+def judge_day(name, seed, *, has_middleware=True, is_hidden=False, layout=None, pauses="", **options) -> DayResult:
     """``options`` are the middleware's. If the bottleneck ``is_hidden``, it shows neither statements nor pools."""
     day = draw_day(name, seed) if layout is None else layout.of(draw_day(name, seed))
+    day = replace(day, pauses=pauses)
     if is_hidden:
         day = replace(day, has_statements=False, pool_size=0)
     bare = run_fleet(replace(day, floods=()), seed, has_middleware=False).action_s

@@ -18,6 +18,7 @@ from ezthrottle_provider import ASGIFairQueue, Customer, set_customer
 from ezthrottle_provider.inbound.app_pools.statements import timed_async
 from testsupport.inbound.asgi_calls import Exchange, hello
 from testsupport.moved import Neighbours
+from testsupport.pauses import Pauses, let_notice_pauses
 from testsupport.random_apps.pools import TIMEOUT_ERRORS, open_pool
 from testsupport.simulation.traffic import WORKERS_SECRET
 from testsupport.virtual_time import VirtualLoop
@@ -73,6 +74,7 @@ class Fleet:
     length_s: float = 20.0
     keeps_connection: bool = False  # while a request calls the app's own API
     app_s: float = 0.0  # the app's own time before each statement
+    pauses: str = ""  # of all workers together; one of ``pauses.KINDS``
     actions: tuple[Action, ...] = ()  # beside the quiet customers' single requests
     weights: dict[str, float] = field(default_factory=dict)  # by customer
 
@@ -140,7 +142,8 @@ class Outcome:
 
 def run_fleet(fleet, seed=0, *, has_middleware=True, **options):
     """``options`` are the middleware's."""
-    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+    pauses = Pauses(fleet.pauses, seed, fleet.calm_s) if fleet.pauses else None
+    with asyncio.Runner(loop_factory=lambda: VirtualLoop(pauses)) as runner:
         return runner.run(_Trial(fleet, seed).run(options if has_middleware else None))
 
 
@@ -298,6 +301,8 @@ class _Trial:
         if threads:
             provider.runtime.set_server_threads(threads, counts_threads=True)
         provider.runtime.cpu_s = lambda: nan
+        if self._fleet.pauses:
+            let_notice_pauses(provider)
         provider.runtime.hosting.count_processes = lambda: workers
         provider.runtime.reporter.hint = provider.runtime.windows._warn = lambda *hint: self._outcome.hints.append(hint)
         provider.runtime.long_requests._warn = provider.runtime.reporter.hint

@@ -4,7 +4,7 @@ A *row* is a family and a kind, such as ``day/script``. The family ``hidden`` ha
 shows no statements, and ``timed`` has the same scenarios before a database. Likewise, ``hidden-day`` has the days
 without statements. All of them run in virtual time.
 
-    python -m testsupport.judge ROW SEED ...    prints each verdict as a line of JSON
+    python -m testsupport.judge ROW[:PAUSES] SEED ...    prints each verdict as a line of JSON
 """
 
 import json
@@ -43,17 +43,21 @@ def judge_row(row, seeds, **options) -> list[Judgement]:
         return list(processes.map(partial(judge, row, **options), seeds))
 
 
-def judge_row_at(commit, row, seeds) -> list[Judgement]:
+def judge_row_at(commit, row, seeds, pauses="") -> list[Judgement]:
     """Judge the code of another commit. Its verdicts are kept in ``build/``, until ``testsupport/`` changes."""
     command = ["git", "rev-parse", "--short", commit]
     commit = subprocess.run(command, cwd=releases.ROOT, capture_output=True, text=True, check=True).stdout.strip()
     sources = b"".join(path.read_bytes() for path in sorted(releases.ROOT.glob("testsupport/**/*.py")))
-    cache = releases.ROOT / "build" / "verdicts" / f"{commit}-{sha256(sources).hexdigest()[:12]}" / f"{row}.jsonl"
+    cache = (
+        releases.ROOT / "build" / "verdicts" / f"{commit}-{sha256(sources).hexdigest()[:12]}" / f"{row}{pauses}.jsonl"
+    )
     cache.parent.mkdir(parents=True, exist_ok=True)
 
     lines = cache.read_text() if cache.exists() else ""
     if missing := sorted(set(seeds) - set(_parse(lines))):
-        lines += releases.run(releases.source_of(commit), "-m", "testsupport.judge", row, *map(str, missing))
+        lines += releases.run(
+            releases.source_of(commit), "-m", "testsupport.judge", f"{row}:{pauses}", *map(str, missing)
+        )
         cache.write_text(lines)
     known = _parse(lines)
     return [known[seed] for seed in seeds]
@@ -72,16 +76,16 @@ def lost_and_won(before, after) -> tuple[list[int], list[int]]:
     return lost, won
 
 
-def judge(row, seed, *, layout=None, **options) -> Judgement:
+def judge(row, seed, *, layout=None, pauses="", **options) -> Judgement:
     family, kind = row.split("/")
     if family in DAYS:
-        result = days.judge_day(kind, seed, is_hidden=family == "hidden-day", layout=layout, **options)
+        result = days.judge_day(kind, seed, is_hidden=family == "hidden-day", layout=layout, pauses=pauses, **options)
         return Judgement(seed, not (result.stalled or result.failed or result.is_blamed), result._asdict())
     if family == "fleet":
-        return _judge_fleet(kind.replace("-", " "), seed, layout, options)
+        return _judge_fleet(kind.replace("-", " "), seed, layout, pauses, options)
 
     draw, evaluate = random_scenarios.KINDS[kind]
-    scenario = replace(draw(seed), has_statements=family == "timed")
+    scenario = replace(draw(seed), has_statements=family == "timed", pauses=pauses)
     if layout is not None:
         scenario = replace(scenario, processes=layout.workers, has_redis=layout.has_redis)
     verdict = evaluate(scenario, random_scenarios.NOTHING_SET | options)
@@ -90,8 +94,8 @@ def judge(row, seed, *, layout=None, **options) -> Judgement:
     return Judgement(seed, verdict.is_right, figures | {"text": f"{scenario}: {verdict.text}"})
 
 
-def _judge_fleet(kind, seed, layout, options) -> Judgement:
-    fleet = fleets.random_fleet(kind, seed)
+def _judge_fleet(kind, seed, layout, pauses, options) -> Judgement:
+    fleet = replace(fleets.random_fleet(kind, seed), pauses=pauses)
     if layout is not None:
         fleet = layout.of(fleet)
     outcome = fleets.run_fleet(fleet, seed, **options)
@@ -104,5 +108,6 @@ def _judge_fleet(kind, seed, layout, options) -> Judgement:
 
 
 if __name__ == "__main__":
-    for judgement in judge_row(sys.argv[1], map(int, sys.argv[2:])):
+    row, _, pauses = sys.argv[1].partition(":")
+    for judgement in judge_row(row, map(int, sys.argv[2:]), pauses=pauses):
         print(json.dumps(judgement))

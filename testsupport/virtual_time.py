@@ -9,8 +9,9 @@ from contextlib import contextmanager
 class VirtualLoop(asyncio.SelectorEventLoop):
     """Its time jumps to the next timer. Adding to ``now`` stands for code that blocks the loop."""
 
-    def __init__(self):
+    def __init__(self, pauses=None):
         self.now = 0.0
+        self._pauses = pauses
         selector = selectors.DefaultSelector()
         self._select = selector.select
         self._is_real = False
@@ -20,6 +21,8 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def skip(self, timeout):
         if not self._is_real:
             self.now += timeout + 1e-6
+            if self._pauses is not None:
+                self.now = self._pauses.runs_again_at(self.now)
             return []
         began_at = time.monotonic()
         events = self._select(timeout)

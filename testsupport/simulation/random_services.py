@@ -5,6 +5,7 @@ from math import ceil, exp, log
 from random import Random
 from tempfile import TemporaryDirectory
 
+from testsupport.pauses import Pauses
 from testsupport.simulation.traffic import (
     Arrivals,
     ClosedLoop,
@@ -49,6 +50,7 @@ class Scenario:
     has_pool: bool = False  # each process has its part of the capacity as a pool that can be counted
     has_statements: bool = False  # the work of a request is a statement, which the middleware times
     has_redis: bool = False  # each process is a server of its own
+    pauses: str = ""  # of all processes together; one of ``pauses.KINDS``
 
     def __str__(self) -> str:
         server = f"{self.processes} x {self.threads} threads" if self.threads else f"{self.processes} processes"
@@ -85,6 +87,9 @@ class Scenario:
         options |= {"restarts": self.restarts, "phase_s": Random(f"clock {self.seed}").uniform(0.0, 1024.0)}
         options["has_statements"] = self.has_statements
         options["has_redis"] = self.has_redis
+        if self.pauses:
+            floods_s = (one.since_s for one in self.traffic if isinstance(one, Arrivals | ClosedLoop))
+            options["pauses"] = Pauses(self.pauses, self.seed, max(floods_s, default=0.0))
         if self.has_pool:
             options["pool_size"] = self.service.capacity // self.processes
         with TemporaryDirectory() as state_dir:

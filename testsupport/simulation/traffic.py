@@ -16,6 +16,7 @@ from ezthrottle_provider.replay import simulation
 from ezthrottle_provider.replay.simulation import Outcome, SimulatedRequest, model
 from ezthrottle_provider.scheduling.protection.rules import protection_of
 from testsupport.moved import Neighbours, StatementTime
+from testsupport.pauses import let_notice_pauses
 from testsupport.simulation.pools import SimulatedPool
 
 Draw = Callable[[Random], float]
@@ -57,6 +58,7 @@ class ServiceModel(model.ServiceModel):
 
     def __init__(self, loop, service):
         super().__init__(loop, service)
+        self.pauses = None  # of the processes
         self.placed_s = {}  # when the work of each stream began
 
     def begin(self, request):
@@ -172,6 +174,10 @@ class Process(model.Process):
         self._leave(request, Outcome.REJECTED)
 
     def finish(self, request):
+        pauses = self._service.pauses
+        if pauses is not None and pauses.runs_again_at(self.loop.now) > self.loop.now:
+            self.loop.at(self.loop.now, self.finish, request)
+            return
         self._end_statement(request)
         if self.pool is not None:
             self.pool.give_back(request)
@@ -362,6 +368,7 @@ class Simulation(simulation.Simulation):
         pool_size=0,
         has_statements=False,
         has_redis=False,
+        pauses=None,
         seed=0,
         **options,
     ):
@@ -370,6 +377,9 @@ class Simulation(simulation.Simulation):
         super().__init__(service, (), seed=seed, **options)
         self._process_options = {"processes": 1, "threads": None, **options}
         self._phase_s = phase_s
+        if pauses is not None:
+            self._loop.at = partial(self._at_outside, pauses, self._loop.at)
+            self._service.pauses = pauses
         self._set_wall_clocks()
         self._shared_memory = memoryview(bytearray(Neighbours.MEMORY_SIZE))
         self._has_statements = has_statements
@@ -434,6 +444,10 @@ class Simulation(simulation.Simulation):
         requested_s = sum(request.sent.work_s for request in self.requests if since_s <= request.sent.at_s < until_s)
         return min(able_s, requested_s)
 
+    def _at_outside(self, pauses, at, at_s, callback, *arguments):
+        is_of_service = getattr(callback, "__self__", None) is self._service
+        at(at_s if is_of_service else pauses.runs_again_at(max(at_s, self._loop.now)), callback, *arguments)
+
     def _restart(self, number: int) -> None:
         if (leaving := self._processes[number].provider) is not None:
             leaving.runtime.windows.neighbours = None
@@ -446,6 +460,8 @@ class Simulation(simulation.Simulation):
         if process.provider is None:
             return
         process.has_statements = self._has_statements
+        if self._service.pauses is not None:
+            let_notice_pauses(process.provider)
         if self._redis is not None:
             process.provider.runtime.hosting.count_processes = lambda: 1
             self._redis.join(process.provider)

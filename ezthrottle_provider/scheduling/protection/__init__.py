@@ -15,6 +15,7 @@ These two and ``floods/`` infer, so they reject and name nobody until ``proof/``
 Under a fixed limit, floods are counted from the first statement on. ``long_requests/`` has what the thread cap and
 ``hidden_places/`` share. ``app_pool_waits`` keeps a customer's route in the queue while it is stalled at one of the
 app's pools. The reserve of those pools is in ``scheduling/semaphore/``.
+``pauses`` keeps the time in which the process has not run out of the evidence.
 
 The queue imports none of this. Start with ``rules``, which lists the rules in their order and answers the queue's
 questions (``scheduling/seam.py``). Each folder has its own introduction. Only ``shedding/`` works before the queue.
