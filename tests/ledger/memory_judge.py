@@ -31,6 +31,7 @@ HEADERS = {"key": ("x-api-key", ""), "token": ("authorization", "Bearer "), "ses
 # What each kind of route answers to a caller that it does not know. GraphQL refuses in a 200.
 UNKNOWN = {"private": 401, "graphql": 200, "optional": 200, "public": 200}
 MAX_EXTRA = 2  # unsafe requests of an address that one route serves above a quota, for each kind of credential
+MAX_FAILURES = 5  # the same on a route that checks credentials, as the manual says
 
 
 class Route(NamedTuple):
@@ -126,7 +127,8 @@ class Oracle:
             # Its handler has run, to find out whether the credential is a customer's.
             assert (UNKNOWN[route.access], "POST", True) == (status, route.method, bool(request.secret)), request
             self._extra[request.address, request.kind, route] += status == 200
-            assert self._extra[request.address, request.kind, route] <= MAX_EXTRA, f"too many of {request}"
+            most = MAX_EXTRA if route.access == "public" else MAX_FAILURES
+            assert self._extra[request.address, request.kind, route] <= most, f"too many of {request}"
 
         if request.secret and request.owner is None:
             self._tainted.add(request.address)

@@ -19,7 +19,7 @@ def judge_seed(seed, options):
 
 
 # In the last histories, a key comes to a public route from two addresses, and to one that knows only sessions.
-@pytest.mark.parametrize("seed", sorted({*range(FIRST, LAST), 1015, 2072}))
+@pytest.mark.parametrize("seed", sorted({*range(FIRST, LAST), 1015, 2072, 53011}))
 def test_a_warm_worker_and_new_ones_answer_and_bill_alike(options, seed):
     assert judge_seed(seed, options) > 0
 
