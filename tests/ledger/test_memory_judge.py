@@ -18,7 +18,8 @@ def judge_seed(seed, options):
     return judge(World(seed, list(WORKERS)[seed % len(WORKERS)]), options, options | others)
 
 
-# In the last histories, a key comes to a public route from two addresses, and to one that knows only sessions.
+# In the last histories, a key comes to a public route from two addresses, a key comes to a route that knows only
+# sessions, and an address tries three invalid keys on one route.
 @pytest.mark.parametrize("seed", sorted({*range(FIRST, LAST), 1015, 2072, 53011}))
 def test_a_warm_worker_and_new_ones_answer_and_bill_alike(options, seed):
     assert judge_seed(seed, options) > 0
