@@ -1,8 +1,9 @@
 """One customer does not take a real app down: outages on one server and on containers, with nothing set.
 
 Each app is written as its framework's tutorial has it, on a real PostgreSQL. SQLAlchemy has its default pool of 15
-connections, Django under ASGI a pool of 15, and Django on gunicorn 9 sync workers. A usual query takes 100 ms. Quiet
-customers send 10 requests a second, and the noisy customer 4. After 12 s, its outage lasts 20 s:
+connections, Django under ASGI a pool of 15, and Django on gunicorn 9 sync workers. One FastAPI app also limits its
+sessions with ``max_concurrency``. A usual query takes 100 ms. Quiet customers send 10 requests a second, and the
+noisy customer 4. After 12 s, its outage lasts 20 s:
 
 * ``script``: it pages through everything on 120 connections, with queries of 200 ms.
 * ``cron``: it sends 300 such requests at once, twice.

@@ -53,7 +53,12 @@ def _fastapi_async(driver: str, **connect_args: Any) -> Any:
     return _fastapi_app(view)
 
 
-def fastapi_def() -> Any:
+def fastapi_limited() -> Any:
+    """FastAPI's own limit on the sessions, which is the size of the pool."""
+    return fastapi_def(max_concurrency=15)
+
+
+def fastapi_def(max_concurrency: int | None = None) -> Any:
     from fastapi import Depends, Request
     from sqlalchemy import create_engine, text
     from sqlalchemy.orm import Session
@@ -67,11 +72,13 @@ def fastapi_def() -> Any:
     async def authenticate(request: Request) -> str:
         return _authenticate(request)
 
-    def load_account(account: str = Depends(authenticate), session=Depends(get_session)) -> str:  # noqa: B008
+    database = Depends(get_session, max_concurrency=max_concurrency)
+
+    def load_account(account: str = Depends(authenticate), session=database) -> str:
         session.execute(text("SELECT id FROM accounts WHERE id = :account"), {"account": account})
         return account
 
-    def view(request: Request, s: float, account: str = Depends(load_account), session=Depends(get_session)):  # noqa: B008
+    def view(request: Request, s: float, account: str = Depends(load_account), session=database):
         session.execute(text(_NAMED_QUERY), {"seconds": s, "account": account})
         session.commit()
 

@@ -63,6 +63,7 @@ _GUNICORN: Final = "gunicorn --bind 127.0.0.1:{port} --no-control-socket --prelo
 STACKS: Final = {
     "fastapi-async": AppStack(f"{_UVICORN} {_APPS}:fastapi_async", 15, "slowapi"),
     "fastapi-def": AppStack(f"{_UVICORN} {_APPS}:fastapi_def", 15, "slowapi"),
+    "fastapi-limited": AppStack(f"{_UVICORN} {_APPS}:fastapi_limited", 15, "slowapi"),
     "django-asgi": AppStack(f"{_UVICORN} {_APPS}:django_asgi", 15, "django-ratelimit"),
     "django-workers": AppStack(f"{_GUNICORN} --workers 9 {_APPS}:django_wsgi()", 9, "django-ratelimit"),
     "flask-threads": AppStack(f"{_GUNICORN} --threads 32 {_APPS}:flask()", 15, "Flask-Limiter"),
