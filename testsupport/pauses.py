@@ -32,6 +32,6 @@ class Pauses:
 
 
 def let_notice_pauses(provider):
-    """Give a provider in virtual time its heartbeat. The judge also runs releases that have none."""
-    if heartbeat := getattr(provider.runtime.gate, "heartbeat", None):
-        heartbeat.work_s = lambda: 0.0
+    """Give a provider in virtual time its watch for pauses. The judge also runs releases that have none."""
+    if pause_watch := getattr(provider.runtime.gate, "pause_watch", None):
+        pause_watch.work_s = lambda: 0.0

@@ -198,6 +198,12 @@ def test_a_called_view_counts_for_the_user_of_the_session():
     assert [200, 200, 429, 429] == sent
 
 
+def test_a_called_view_runs_although_its_user_cannot_be_loaded(monkeypatch):
+    monkeypatch.setattr(SessionUser, "__init__", lambda *_: 1 / 0)
+    with django_site([f"{__name__}.lazy_user"], a=hidden(once(respond))):
+        assert [200] == statuses(Client(), "a", headers={"cookie": "sessionid=a"})
+
+
 @pytest.mark.parametrize("reach", [hidden, lambda view: view], ids=["hidden", "routed"])
 def test_two_views_of_one_class_or_function_have_their_own_counts(reach):
     table = page()

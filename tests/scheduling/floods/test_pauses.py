@@ -9,7 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from ezthrottle_provider.inbound.concurrency.heartbeat import BEAT_S, Heartbeat
+from ezthrottle_provider.inbound.concurrency.pause_watch import BEAT_S, PauseWatch
 from ezthrottle_provider.scheduling.protection.pauses import Pauses
 from ezthrottle_provider.testing import FakeClock
 from testsupport import fleets
@@ -27,43 +27,43 @@ def test_pauses_explain_a_latency_only_down_to_the_usual_one():
 
 
 def beating(clock):
-    """Return a heartbeat that is needed, and the lengths of the pauses that it reports."""
+    """Return a watch that is needed, and the lengths of the pauses that it reports."""
     found = []
     rules = SimpleNamespace(needs_tick_in_s=lambda: 0.1, note_pause=lambda began, ended: found.append(ended - began))
     scheduler = SimpleNamespace(pools={"default": SimpleNamespace(protection=rules)})
-    return Heartbeat(scheduler, threading.RLock(), clock), found
+    return PauseWatch(scheduler, threading.RLock(), clock), found
 
 
 @pytest.mark.parametrize(("late_s", "worked_s", "expected"), [(0.3, 0.0, [0.3]), (0.3, 0.2, [0.1]), (0.3, 0.3, [])])
 def test_a_late_beat_is_a_pause_unless_the_process_has_worked(late_s, worked_s, expected):
     clock = FakeClock()
-    heartbeat, found = beating(clock)
-    heartbeat.work_s = iter([0.0, worked_s]).__next__
-    assert heartbeat.begin_beat()
+    watch, found = beating(clock)
+    watch.work_s = iter([0.0, worked_s]).__next__
+    assert watch.begin_beat()
     clock.advance(BEAT_S + late_s)
-    heartbeat.check(clock())
-    heartbeat.end_beat()
+    watch.check(clock())
+    watch.end_beat()
     assert pytest.approx(expected) == found
 
 
 def test_the_beat_of_a_loop_that_has_ended_is_missed_only_once():
     clock = FakeClock()
-    heartbeat, found = beating(clock)
-    heartbeat.work_s = lambda: 0.0
-    heartbeat.begin_beat()
+    watch, found = beating(clock)
+    watch.work_s = lambda: 0.0
+    watch.begin_beat()
     for _ in range(3):
         clock.advance(5.0)
-        heartbeat.check(clock())
-    assert (1, True) == (len(found), heartbeat.begin_beat())
+        watch.check(clock())
+    assert (1, True) == (len(found), watch.begin_beat())
 
 
 @pytest.mark.slow
 def test_a_garbage_collection_is_no_work():
-    heartbeat, _ = beating(time.monotonic)
-    cpu_s, work_s = time.process_time(), heartbeat.work_s()
+    watch, _ = beating(time.monotonic)
+    cpu_s, work_s = time.process_time(), watch.work_s()
     while time.process_time() < cpu_s + 0.2:
         gc.collect()
-    assert heartbeat.work_s() - work_s < 0.1
+    assert watch.work_s() - work_s < 0.1
 
 
 EXPORTS = Fleet(workers=1, pool_size=0, cores=8, clients=40, query_s=3.0, path="/export", length_s=2.0, ramp_s=0.12)
@@ -82,6 +82,6 @@ def test_a_pause_at_the_start_of_a_flood_lets_no_more_of_it_in(pauses):
 
 
 @pytest.mark.slow
-def test_control_without_the_heartbeat_it_does(monkeypatch):
+def test_control_without_the_watch_it_does(monkeypatch):
     monkeypatch.setattr(fleets, "let_notice_pauses", lambda provider: None)
     assert min(exports_started_at_once("collections", seed) for seed in EARLY_PAUSES) > 20

@@ -27,7 +27,7 @@ def _cpu_s_without_collections() -> float:
     return time.process_time() - sum(float(generation["duration"]) for generation in gc.get_stats())
 
 
-class Heartbeat:
+class PauseWatch:
     """Call ``check`` before any decision once ``late_at`` has passed: after a pause, the beat is not first in line."""
 
     def __init__(self, scheduler: Scheduler, lock: RLock, clock: Callable[[], float]) -> None:
