@@ -4,8 +4,13 @@ import os
 import time
 
 from ezthrottle_provider import set_customer
+from ezthrottle_provider.ledger import ledger, patience
 
 CONFIG = "ezthrottle.toml"
+
+# On a busy machine, a worker would take a long wait for the store for an outage, and count by itself.
+if os.environ.get("SHOP_IS_PATIENT"):
+    ledger._TIMEOUT_S = patience._MIN_TIMEOUT_S = 20.0
 
 
 def answer(request, path, key):

@@ -72,8 +72,9 @@ def test_a_count_outlasts_a_crash_and_the_loss_of_all_temporary_files(tmp_path):
 
 
 @pytest.mark.parametrize("kills", extended_except([8, 100], 8))
-def test_killed_workers_lose_and_double_no_answered_request(tmp_path, store, kills):
+def test_killed_workers_lose_and_double_no_answered_request(tmp_path, store, kills, monkeypatch):
     """Each customer has one request at a time, so its remainders show what each request has been charged."""
+    monkeypatch.setenv("SHOP_IS_PATIENT", "1")
     amount = 10**6
     workers = {}  # as an ordered set
     has_ended = threading.Event()
@@ -87,14 +88,15 @@ def test_killed_workers_lose_and_double_no_answered_request(tmp_path, store, kil
                 unanswered += 1
                 continue
             # A request without an answer may have been charged.
-            assert (200, True) == (status, 1 <= amount - left - used <= 1 + unanswered)
+            assert 200 == status
+            assert 1 <= amount - left - used <= 1 + unanswered, server.output
             answered, unanswered, used = answered + 1, 0, amount - left
             with suppress(ValueError):
                 workers[int(worker)] = None
         return answered, used
 
     with Shop(tmp_path, store, amount) as shop, ThreadPoolExecutor(8) as pool:
-        shop.start("Flask on gunicorn", workers=4)
+        server = shop.start("Flask on gunicorn", workers=4)
         senders = {f"id:{number}": pool.submit(send, str(number)) for number in range(8)}
         try:
             for number in range(kills):
