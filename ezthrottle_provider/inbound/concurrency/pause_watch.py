@@ -71,9 +71,14 @@ class PauseWatch:
             if now <= self.late_at or self.work_s is None:
                 return
             worked_s = self.work_s()
-            paused_s = now - (self.late_at - _MIN_PAUSE_S) - max(0.0, worked_s - self._worked_s)
+            due_at = self.late_at - _MIN_PAUSE_S
+            busy_s = max(0.0, worked_s - self._worked_s)
+            paused_s = now - due_at - busy_s
             self._worked_s = worked_s
-            self.late_at = now + _MIN_PAUSE_S if now - self._began_at < _LOST_AFTER_S else inf
+
+            # The beat is still due, so a further pause may come before it.
+            is_lost = now - self._began_at >= _LOST_AFTER_S
+            self.late_at = inf if is_lost else now + _MIN_PAUSE_S
             if paused_s > _MIN_PAUSE_S:
                 for pool in self._scheduler.pools.values():
                     pool.protection.note_pause(now - paused_s, now)
